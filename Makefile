@@ -87,14 +87,14 @@ fuzz: setup-test
 
 ## foreign  other projects' test suites and libraries on a simulated network and on a tunnel's stack (docs/design/testing.md)
 foreign: setup-test
-	@$(PY) tests/foreign/cpython.py
-	@$(PY) tests/foreign/cpython_sockets.py
-	@$(PY) tests/foreign/cpython_threads.py
-	@$(PY) tests/foreign/cpython_worker.py
-	@$(PY) tests/foreign/libraries.py
-	@$(PY) tests/foreign/through_suites.py
-	@$(PY) tests/foreign/clients.py
-	@$(PY) tests/foreign/raft.py
+	@$(PY) -m tests.foreign.cpython
+	@$(PY) -m tests.foreign.cpython_sockets
+	@$(PY) -m tests.foreign.cpython_threads
+	@$(PY) -m tests.foreign.cpython_worker
+	@$(PY) -m tests.foreign.libraries
+	@$(PY) -m tests.foreign.through_suites
+	@$(PY) -m tests.foreign.clients
+	@$(PY) -m tests.foreign.raft
 	@$(PY) -m pytest -q --timeout 1800 examples/raft examples/booking
 
 ## wheels   in dist/: a pure wheel for every Python, and a compiled one for each supported Python, or for those in PYTHONS="3.11 3.13"

@@ -15,9 +15,10 @@ from importlib import metadata
 from importlib.util import cache_from_source
 from pathlib import Path
 
-from doc_blocks import ROOT, block
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+
+from tests.doc_blocks import ROOT, block
 
 JUNEAU = "juneau-net"
 

@@ -10,10 +10,9 @@ from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple, TypeAlias
 
-import large_policies
-
 from juneau.control.api.resources import ANNOTATION, API_VERSION, SERVICE_NAME_LABEL
 from juneau.model.list_limits import CONSUMERS, DNS_UPSTREAMS, LIMITS, SERVICE_PORTS, SOURCE_RANGES
+from tests import large_policies
 
 Document: TypeAlias = dict[str, Any]
 

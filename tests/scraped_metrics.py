@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from prometheus_client.parser import text_string_to_metric_families
 
 if TYPE_CHECKING:
-    from labcli import LabCli
+    from tests.lab.labcli import LabCli
 
 
 def scrape(lab: LabCli) -> str:

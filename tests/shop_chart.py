@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from manifest_text import subnet, vpc
+from tests.manifest_text import subnet, vpc
 
 CHART = Path(__file__).parent / "lab/shop"
 HELM = Path(__file__).parents[1] / "scripts/helm"

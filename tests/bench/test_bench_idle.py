@@ -9,10 +9,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from waiting import wait_until
 
 from bench.model import Peer
 from bench.workloads import idle
+from tests.waiting import wait_until
 
 SERVER = """
 import sys, time

@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from waiting import until
 
 from bench.handler import Handler, UdpEcho, handle
 from bench.load import program
+from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no cc")
 SECONDS = "0.2"

@@ -6,13 +6,13 @@ import json
 from pathlib import Path
 
 import pytest
-from bench_samples import found
 
 from bench import __main__ as command
 from bench import plots, report
 from bench.model import BEFORE, COMPILED, GVISOR, JUNEAU, UVLOOP, Target
 from bench.targets import TARGETS
 from bench.workloads import WORKLOADS
+from tests.bench.bench_samples import found
 
 
 def test_the_ratio_is_the_median_of_the_ratios_of_each_round():

@@ -1,6 +1,6 @@
 """A Vpc whose Pod has egress through a NATGateway, for a simulated cluster."""
 
-from simulated_cluster import core, network, ours, pod
+from tests.cli.simulated_cluster import core, network, ours, pod
 
 BLUE = [*network("blue", "10.80.0.0/24"), pod("client", "blue", "10.80.0.10")]
 API = core("Service", "kubernetes", spec={"clusterIP": "10.96.0.1", "ports": [{"port": 443}]})

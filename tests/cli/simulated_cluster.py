@@ -14,8 +14,6 @@ from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import bpf_prediction
-import node_view
 from typer.testing import CliRunner
 
 from bench.scale.fake_kernel import DictMap, NoProgram, NoTap, fake_kernel
@@ -43,6 +41,8 @@ from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.dns.service import DnsService
 from juneau.services.dns.settings import DnsSettings
+from tests import node_view
+from tests.cli import bpf_prediction
 
 Item = dict[str, Any]
 NODES = {"one": "192.0.2.1", "two": "192.0.2.2"}

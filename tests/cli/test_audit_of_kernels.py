@@ -1,7 +1,8 @@
 """`kubectl juneau audit` names a node whose kernel rejects the BPF programs."""
 
 import pytest
-from simulated_cluster import pod, world
+
+from tests.cli.simulated_cluster import pod, world
 
 EVENT = {
     "reason": "KernelRejectsPrograms",

@@ -8,11 +8,22 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from simulated_cluster import READY, Item, SimulatedCluster, core, network, ours, pod, routes, service, world
 
 from juneau.cli.kubectl.cluster_client import ClusterError
 from juneau.control.api import resources as res
 from juneau.control.store.interface import StoreError
+from tests.cli.simulated_cluster import (
+    READY,
+    Item,
+    SimulatedCluster,
+    core,
+    network,
+    ours,
+    pod,
+    routes,
+    service,
+    world,
+)
 
 CONSUMER = {"service": {"consume": True}}
 POOL = {"endpointPool": {"cidrs": ["10.80.255.0/28"]}}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import yaml
-from simulated_cluster import NODES, core, network, ours, pod, service, world
 
 from juneau.cli.kubectl import describe_as_tenant
 from juneau.cli.kubectl.cluster_client import ClusterError, Forbidden
@@ -13,6 +12,7 @@ from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY
 from juneau.control.webhooks import network_policy_review
+from tests.cli.simulated_cluster import NODES, core, network, ours, pod, service, world
 
 BALANCER, CLIENT = "203.0.113.7", "198.51.100.2"
 RULE = "{from: [{ipBlock: {cidr: 10.80.1.0/24}}], ports: [{port: 8080}]}"

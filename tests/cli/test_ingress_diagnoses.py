@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from simulated_cluster import NODES, network, ours, pod, service, world
+from tests.cli.simulated_cluster import NODES, network, ours, pod, service, world
 
 PROVIDER = {"natSourceSubnet": "blue"}
 BLUE = *network("blue", "10.80.0.0/24", service={"provider": PROVIDER}), pod("web", "blue", "10.80.0.20")

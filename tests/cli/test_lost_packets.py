@@ -1,10 +1,10 @@
 """`audit` and `trace` find losses that the BPF maps of the sender's node do not show."""
 
 import pytest
-from nat_gateway_objects import API, BLUE, GATEWAY, TABLE
-from simulated_cluster import network, pod, service, world
 
 from juneau.control.api.resources import Service
+from tests.cli.nat_gateway_objects import API, BLUE, GATEWAY, TABLE
+from tests.cli.simulated_cluster import network, pod, service, world
 
 pytestmark = pytest.mark.slow
 

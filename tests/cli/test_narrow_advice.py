@@ -9,11 +9,11 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
-from simulated_cluster import network, ours, pod, service, world
 
 from juneau.model.cluster import ClusterView, Service, Vpc, VpcEndpoint
 from juneau.model.policy import has_service_routing, may_call
 from juneau.node.features.causes.explain_service_failure import denied
+from tests.cli.simulated_cluster import network, ours, pod, service, world
 
 NAMES = ("a", "b", "c")
 POOL = (IPv4Network("10.80.255.0/28"),)

@@ -1,9 +1,8 @@
 """`kubectl juneau trace` names each missing field for egress through a NATGateway."""
 
-from nat_gateway_objects import API, BLUE, GATEWAY, TABLE
-from simulated_cluster import NODES, network, ours, pod, world
-
 from juneau.control.api.resources import Service
+from tests.cli.nat_gateway_objects import API, BLUE, GATEWAY, TABLE
+from tests.cli.simulated_cluster import NODES, network, ours, pod, world
 
 
 def said(cluster, target):

@@ -1,8 +1,9 @@
 """`kubectl juneau` names the NetworkPolicies of a Pod, also if the Pod is on another node."""
 
 import pytest
-from cluster_policies import ALL_PODS, app, ingress, manifest
-from simulated_cluster import network, pod, service, world
+
+from tests.cli.simulated_cluster import network, pod, service, world
+from tests.cluster_policies import ALL_PODS, app, ingress, manifest
 
 BLUE = [
     *network("blue", "10.80.0.0/24", service={"consume": True}),

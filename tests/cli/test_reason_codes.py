@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from simulated_cluster import core, network, ours, pod, world
 
 from juneau.cli.kubectl import legacy_reason_codes
 from juneau.control.api import resources as res
 from juneau.model.dns_answer_source import OriginKind
+from tests.cli.simulated_cluster import core, network, ours, pod, world
 
 ROUTES = [
     {"dst": "10.7.0.0/16", "via": {"type": "blackhole"}},

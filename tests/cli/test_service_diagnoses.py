@@ -8,7 +8,6 @@ from typing import Literal
 from unittest.mock import AsyncMock
 
 import pytest
-from simulated_cluster import READY, network, ours, pod, world
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
@@ -17,6 +16,7 @@ from juneau.model.virtual_service_settings import ServiceSettings, SettingsPart
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.daemon.worker_state import WorkerState
 from juneau.node.workers.settings import Shard
+from tests.cli.simulated_cluster import READY, network, ours, pod, world
 
 ADDRESS = "10.80.0.4"
 

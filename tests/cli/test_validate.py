@@ -8,11 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from manifest_text import endpoint, pod, service, subnet, vpc
 from typer.testing import CliRunner
-from workload_text import manifest, pod_spec, workload
 
 from juneau.cli.main import app
+from tests.manifest_text import endpoint, pod, service, subnet, vpc
+from tests.workload_text import manifest, pod_spec, workload
 
 Validate = Callable[..., tuple[int, list[str]]]
 BLUE = f"{vpc('blue')}---\n{subnet('blue', 'blue')}"

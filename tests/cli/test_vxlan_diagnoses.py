@@ -6,9 +6,9 @@ from contextlib import nullcontext
 from ipaddress import IPv4Address
 
 import pytest
-from simulated_cluster import NODES, world
 
 from juneau.cli.kubectl import vxlan_check
+from tests.cli.simulated_cluster import NODES, world
 
 GOOD = {"port": 14789, "address": NODES["two"], "sent": 1450, "received": 1450}
 

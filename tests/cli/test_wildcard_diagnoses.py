@@ -1,7 +1,8 @@
 """`describe`, `trace` and `dns query` for a VpcEndpoint with a wildcard in its `dnsNames`."""
 
 import pytest
-from simulated_cluster import network, ours, pod, service, world
+
+from tests.cli.simulated_cluster import network, ours, pod, service, world
 
 pytestmark = pytest.mark.slow
 

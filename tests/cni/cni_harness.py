@@ -13,9 +13,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
-from fake_node import NETWORK, FakeNode
-from waiting import WAIT_TIMEOUT_S, until
-
 from juneau.base.asyncio_helpers import in_thread
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
@@ -30,6 +27,8 @@ from juneau.lab.pods.launch_plan import netns_prefix, node_netns
 from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.packetplane.types import PlaneSettings
+from tests.cni.fake_node import NETWORK, FakeNode
+from tests.waiting import WAIT_TIMEOUT_S, until
 
 NODE: Final = "here"
 

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import FakeNode
-from waiting import WAIT_TIMEOUT_S
+
+from tests.cni.fake_node import FakeNode
+from tests.waiting import WAIT_TIMEOUT_S
 
 SOURCES = Path(__file__).parents[2] / "cni"
 BUILDS = {

@@ -11,10 +11,9 @@ from pathlib import Path
 from threading import Thread
 from typing import Any, Final
 
-from waiting import WAIT_TIMEOUT_S
-
 from juneau.node.cni.install import wrap
 from juneau.node.cni.settings import CniSettings
+from tests.waiting import WAIT_TIMEOUT_S
 
 ANNOTATIONS: Final = "io.kubernetes.cri.pod-annotations"
 CONTAINER: Final = "c0ffee"

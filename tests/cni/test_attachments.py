@@ -10,9 +10,6 @@ from threading import Event
 from typing import Any, cast
 
 import pytest
-from manifest_text import pod, subnet, vpc
-from null_plane import NullPlane
-from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
@@ -28,6 +25,9 @@ from juneau.node.linux import veth
 from juneau.node.linux.veth import PodLink
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
+from tests.manifest_text import pod, subnet, vpc
+from tests.null_plane import NullPlane
+from tests.waiting import WAIT_TIMEOUT_S, until
 
 HERE = "here"
 

@@ -6,7 +6,8 @@ import json
 from dataclasses import replace
 
 import pytest
-from fake_node import ANNOTATIONS, CONTAINER, NETWORK, FakeNode
+
+from tests.cni.fake_node import ANNOTATIONS, CONTAINER, NETWORK, FakeNode
 
 BRIDGE, PORTMAP = NETWORK["plugins"]
 SAME = {"name": "cluster", "cniVersion": "1.0.0"}

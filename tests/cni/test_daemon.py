@@ -8,10 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cni_harness import NODE, CniHarness, cni_harness, pings, start
-from fake_node import FakeNode
-from manifest_text import pod, subnet, vpc
-from waiting import until
 
 from juneau.base.asyncio_helpers import in_thread
 from juneau.control.api import resources as res
@@ -22,6 +18,10 @@ from juneau.node.cni.container_records import IFNAME_PREFIX, host_ifname
 from juneau.node.daemon import Daemon
 from juneau.node.observe.client import NodeError
 from juneau.node.process.uninstall import remove
+from tests.cni.cni_harness import NODE, CniHarness, cni_harness, pings, start
+from tests.cni.fake_node import FakeNode
+from tests.manifest_text import pod, subnet, vpc
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.parametrize("program", ["static"], indirect=True)]
 

@@ -10,15 +10,15 @@ from typing import Any
 
 import aiohttp
 import pytest
-from cni_harness import CniHarness, cni_harness
-from fake_node import FakeNode
-from ports import reserved_port
-from waiting import until
 
 from juneau.control.store.interface import Unavailable
 from juneau.node.observe import health
 from juneau.packetplane import PlaneError, tc_filters
 from juneau.packetplane.io.tap import Tap
+from tests.cni.cni_harness import CniHarness, cni_harness
+from tests.cni.fake_node import FakeNode
+from tests.ports import reserved_port
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.parametrize("program", ["static"], indirect=True)]
 

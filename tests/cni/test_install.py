@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import until
 
 from juneau.node.cni import install
 from juneau.node.cni.install import CONFIGURATION, PROGRAM, configure, keep_installed, uninstall
 from juneau.node.cni.settings import CniSettings
+from tests.waiting import until
 
 BRIDGE = {"type": "bridge", "capabilities": {"ipRanges": True, "mac": False}}
 CLUSTER = {"cniVersion": "0.4.0", "name": "cluster", "disableCheck": True, "plugins": [BRIDGE]}

@@ -5,12 +5,12 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from waiting import until
 
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Node, ObjectMeta
 from juneau.node.cni import startup_taint
 from juneau.node.cni.settings import CniSettings
+from tests.waiting import until
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from cni_harness import NODE, cni_harness, pings, start
-from manifest_text import pod, service, subnet, vpc
 from pyroute2.netlink.exceptions import NetlinkError
-from refusing_nft import refuse
-from waiting import until
 
 from juneau.control.api import resources as res
 from juneau.control.store.interface import Unavailable
@@ -23,6 +19,10 @@ from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.services import load
+from tests.cni.cni_harness import NODE, cni_harness, pings, start
+from tests.manifest_text import pod, service, subnet, vpc
+from tests.refusing_nft import refuse
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.root,

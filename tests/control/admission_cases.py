@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from manifest_text import endpoint, ours, pod, service, subnet, vpc
-
 from juneau.control.api.resources import now
+from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
 
 
 class Case(NamedTuple):

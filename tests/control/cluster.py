@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any
 
-from waiting import WAIT_TIMEOUT_S
-
 from juneau.control import manifest_reader
 from juneau.control.api.admission import Admission, Refusal, Warnings
 from juneau.control.api.cluster_settings import Installation
@@ -19,6 +17,7 @@ from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.addressing import InstalledService
+from tests.waiting import WAIT_TIMEOUT_S
 
 SERVICES = (
     InstalledService("dns", 2),

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from cluster import Cluster
-from ports import reserved_port
 
 from juneau.control.ipam_audit import audit
+from tests.control.cluster import Cluster
+from tests.ports import reserved_port
 
 if TYPE_CHECKING:
-    from installed import Installed
+    from tests.control.installed import Installed
 
 
 @pytest.fixture(params=["embedded", pytest.param("kubernetes", marks=pytest.mark.api)])
@@ -29,7 +29,7 @@ async def cluster(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixtu
         yield await _started(running)
         await _check(running, caplog)
         return
-    from kubernetes_cluster import KubernetesCluster
+    from tests.control.kubernetes_cluster import KubernetesCluster
 
     async with KubernetesCluster(request.getfixturevalue("installed")) as running:
         yield await _started(running)
@@ -64,9 +64,8 @@ async def _check(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
 @pytest.fixture(scope="session")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
     """juneau on a control plane of Kubernetes."""
-    from installed import Installed
-
     from e2e.control_plane import ControlPlane
+    from tests.control.installed import Installed
 
     plane = ControlPlane(tmp_path_factory.mktemp("plane"), Path(os.environ["KUBEBUILDER_ASSETS"]))
     try:

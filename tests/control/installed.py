@@ -7,9 +7,8 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from waiting import wait_until
-
 from e2e.control_plane import ControlPlane
+from tests.waiting import wait_until
 
 DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 

@@ -8,10 +8,6 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from cluster import SERVICES, Cluster, parse
-from installed import Installed
-from waiting import until
-
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ALL,
@@ -36,6 +32,9 @@ from juneau.control.store.interface import AlreadyExists, NotFound, StoreError
 from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from juneau.control.webhooks.server import KINDS, serving
 from juneau.model.addressing import InstalledService
+from tests.control.cluster import SERVICES, Cluster, parse
+from tests.control.installed import Installed
+from tests.waiting import until
 
 _TIMEOUT_S: Final = 180.0
 _PAUSE_S: Final = 0.05

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from large_objects import Document
-
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import BY_KIND, Resource
+from tests.large_objects import Document
 
 NAMESPACE = {"apiVersion": "v1", "kind": "Namespace"}
 NAMESPACE |= {"metadata": {"name": "shop", "labels": {"juneau.loutres.me/subnet": "a"}}}

@@ -11,13 +11,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from waiting import until
-
 from e2e.control_plane import ControlPlane
 from juneau.control.api.graph.deletion_protection import FINALIZER
 from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import StoreError
+from tests.waiting import until
 
 STRICT: Final = Path(__file__).parents[2] / "deploy/chart/strict-tenancy.yaml"
 J: Final = "juneau.loutres.me/"

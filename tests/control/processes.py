@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from installed import Installed
-from waiting import wait_until
+from tests.control.installed import Installed
+from tests.waiting import wait_until
 
 WAIT_TIMEOUT_S: Final = 180.0
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from cluster import Cluster, node
-from manifest_text import endpoint, pod, subnet, vpc
-from scraped_metrics import total
-from waiting import until
 
 from juneau.control.api import resources as res
 from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE
 from juneau.control.controllers import ipam, metrics
+from tests.control.cluster import Cluster, node
+from tests.manifest_text import endpoint, pod, subnet, vpc
+from tests.scraped_metrics import total
+from tests.waiting import until
 
 SMALL = vpc("blue"), subnet("a", "blue", "10.80.0.0/28")
 """It has 10 addresses, and the service hello takes one."""

@@ -8,28 +8,8 @@ from ipaddress import IPv4Network
 from itertools import combinations
 
 import pytest
-from admission_cases import (
-    ATTACHED,
-    BLUE,
-    CALLS,
-    CASES,
-    GREEN,
-    HUB,
-    PEERED,
-    POOL,
-    A,
-    Case,
-    annotated,
-    attachment,
-    pool,
-    settings,
-    table,
-)
-from admission_kit import INSTALLATION, existing, parse, refusal
-from cluster import Cluster
 from hypothesis import given
 from hypothesis import strategies as st
-from manifest_text import endpoint, ours, pod, service, subnet, vpc
 
 from juneau.control import manifest_reader
 from juneau.control.api import admission
@@ -49,6 +29,26 @@ from juneau.control.api.resources import (
     now,
 )
 from juneau.control.store.interface import Refused
+from tests.control.admission_cases import (
+    ATTACHED,
+    BLUE,
+    CALLS,
+    CASES,
+    GREEN,
+    HUB,
+    PEERED,
+    POOL,
+    A,
+    Case,
+    annotated,
+    attachment,
+    pool,
+    settings,
+    table,
+)
+from tests.control.admission_kit import INSTALLATION, existing, parse, refusal
+from tests.control.cluster import Cluster
+from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
 
 
 def test_settings_that_were_valid_in_an_earlier_version_of_the_service_do_not_prevent_other_changes():

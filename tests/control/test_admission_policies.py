@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 import yaml
-from installed import DEPLOY, Installed
-from kubernetes_cluster import KubernetesCluster
-from policy_attempts import check_roles, check_tenants
 
 from e2e.control_plane import ControlPlane
+from tests.control.installed import DEPLOY, Installed
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.control.policy_attempts import check_roles, check_tenants
 
 
 @pytest.fixture

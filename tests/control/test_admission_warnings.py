@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from admission_kit import INSTALLATION, existing, parse, refusal, warnings
-from manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
 
 from juneau.control import manifest_reader
 from juneau.control.api import admission
@@ -13,6 +11,8 @@ from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
+from tests.control.admission_kit import INSTALLATION, existing, parse, refusal, warnings
+from tests.manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
 
 BLUE = vpc("blue", ROUTING), subnet("a", "blue")
 NODE = """apiVersion: v1

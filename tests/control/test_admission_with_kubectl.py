@@ -7,13 +7,13 @@ import json
 from collections.abc import AsyncIterator
 
 import pytest
-from admission_cases import CASES
-from admission_kit import INSTALLATION, parse
-from installed import Installed
-from kubernetes_cluster import KubernetesCluster, complete
-from manifest_text import vpc
 
 from juneau.control.api.resources import creation_order
+from tests.control.admission_cases import CASES
+from tests.control.admission_kit import INSTALLATION, parse
+from tests.control.installed import Installed
+from tests.control.kubernetes_cluster import KubernetesCluster, complete
+from tests.manifest_text import vpc
 
 pytestmark = pytest.mark.api
 

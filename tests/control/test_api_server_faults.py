@@ -16,13 +16,6 @@ from random import Random
 
 import pytest
 from aiohttp import ClientTimeout
-from cluster import Cluster
-from controller_manifests import POOL
-from faulty_proxy import Fault, FaultyProxy
-from installed import Installed
-from kubernetes_cluster import KubernetesCluster
-from manifest_text import backends, endpoint, pod, subnet, vpc, with_ip
-from waiting import until
 
 from e2e.control_plane import ControlPlane
 from juneau.control.api.resources import Namespace, NetworkInterface, Pod, VpcEndpoint
@@ -31,6 +24,13 @@ from juneau.control.store import api_requests
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.informer import Informer
+from tests.control.cluster import Cluster
+from tests.control.controller_manifests import POOL
+from tests.control.faulty_proxy import Fault, FaultyProxy
+from tests.control.installed import Installed
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.manifest_text import backends, endpoint, pod, subnet, vpc, with_ip
+from tests.waiting import until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import shop_chart
-from installed import Installed
-from manifest_variants import FORMS, SCALARS
-from processes import Processes
-from waiting import wait_until
 
 from juneau.control import manifest_reader
 from juneau.lab.manifest_validation import check, installation
+from tests import shop_chart
+from tests.control.installed import Installed
+from tests.control.processes import Processes
+from tests.manifest_variants import FORMS, SCALARS
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -1,11 +1,11 @@
 """`juneau apply` of a manifest that it has applied before."""
 
 import pytest
-from cluster import parse
-from manifest_text import ROUTING, namespace, pod, service, subnet, vpc
 
 from juneau.control.api.resources import Namespace, Service, Vpc
 from juneau.control.apply import apply
+from tests.control.cluster import parse
+from tests.manifest_text import ROUTING, namespace, pod, service, subnet, vpc
 
 LABEL = "juneau.loutres.me/subnet"
 

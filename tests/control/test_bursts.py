@@ -8,9 +8,6 @@ from collections import Counter
 from functools import partial
 
 import pytest
-from cluster import Cluster
-from manifest_text import ours, subnet, vpc
-from remote_store import RemoteStore
 
 from bench.scale import cluster_objects
 from juneau.base import time_slices
@@ -19,6 +16,9 @@ from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.testing.network import Network
+from tests.control.cluster import Cluster
+from tests.control.remote_store import RemoteStore
+from tests.manifest_text import ours, subnet, vpc
 
 _LATENCY_S = 0.02
 _SELECTOR = "{podSelector: {namespace: default, selector: {matchLabels: {app: web}}}}"

@@ -3,10 +3,7 @@
 from datetime import timedelta
 from ipaddress import IPv4Network
 
-import admission_kit as kit
 import pytest
-from cluster import Cluster, parse
-from manifest_text import subnet, vpc
 
 from juneau.control.api.admission import Denied
 from juneau.control.api.conversion import caller_ranges
@@ -18,6 +15,9 @@ from juneau.control.controllers import vpc as vpc_controller
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.webhooks import daemon_set_warnings
 from juneau.model.caller_addresses import DEFAULT_POOL, check_pool
+from tests.control import admission_kit as kit
+from tests.control.cluster import Cluster, parse
+from tests.manifest_text import subnet, vpc
 
 embedded = pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 

@@ -8,9 +8,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from installed import DEPLOY
 
 from e2e.control_plane import ControlPlane
+from tests.control.installed import DEPLOY
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

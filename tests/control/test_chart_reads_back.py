@@ -7,7 +7,8 @@ import subprocess
 
 import pytest
 import yaml
-from installed import DEPLOY
+
+from tests.control.installed import DEPLOY
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

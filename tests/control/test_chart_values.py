@@ -8,8 +8,6 @@ import subprocess
 from ipaddress import IPv4Network
 
 import pytest
-from doc_blocks import ROOT
-from json_api import Client, JsonApi
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers import process
@@ -17,6 +15,8 @@ from juneau.control.controllers.bootstrap import check_settings
 from juneau.control.store.interface import Refused
 from juneau.model.caller_addresses import check_pool
 from juneau.model.tenant_trust import Tenancy
+from tests.control.json_api import Client, JsonApi
+from tests.doc_blocks import ROOT
 
 needs_helm = pytest.mark.api
 DEFAULTS = {"podCIDR": "10.244.0.0/16", "serviceCIDR": "10.96.0.0/12", "callerPool": "240.0.0.0/6"}

@@ -7,10 +7,6 @@ from typing import NamedTuple, TypeAlias
 
 import pytest
 import yaml
-from cluster import Cluster, node
-from controller_manifests import GATEWAY, GUEST, ONE_IP, POOL, PROVIDER, ZONE, attachment, record
-from manifest_text import backends, endpoint, ours, pod, service, subnet, vpc, with_ip
-from vpc_endpoint_example import DOCUMENT, DOCUMENT_ROUTES, is_part
 
 from juneau.control.api.resources import (
     AllocationClaim,
@@ -31,6 +27,19 @@ from juneau.control.api.resources import (
     VpcEndpoint,
     VpcPeering,
 )
+from tests.control.cluster import Cluster, node
+from tests.control.controller_manifests import (
+    GATEWAY,
+    GUEST,
+    ONE_IP,
+    POOL,
+    PROVIDER,
+    ZONE,
+    attachment,
+    record,
+)
+from tests.control.vpc_endpoint_example import DOCUMENT, DOCUMENT_ROUTES, is_part
+from tests.manifest_text import backends, endpoint, ours, pod, service, subnet, vpc, with_ip
 
 
 async def test_the_example_of_the_vpcendpoint_document(cluster: Cluster):

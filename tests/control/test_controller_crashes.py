@@ -8,11 +8,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pytest
-from cluster import Cluster, CountingStore, node
-from controller_manifests import GATEWAY, POOL, PROVIDER, attachment
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 from juneau.control import manifest_reader
 from juneau.control.api.graph.object_index import Objects
@@ -21,6 +18,9 @@ from juneau.control.apply import LAST_APPLIED
 from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import StoreError
+from tests.control.cluster import Cluster, CountingStore, node
+from tests.control.controller_manifests import GATEWAY, POOL, PROVIDER, attachment
+from tests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 NODE = node("n1", "192.0.2.1")
 ROUTES = (

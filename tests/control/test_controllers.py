@@ -7,9 +7,6 @@ from ipaddress import IPv4Network
 from typing import Any
 
 import pytest
-from cluster import Cluster, CountingStore, node
-from controller_manifests import GATEWAY, GUEST, POOL, PROVIDER, attachment
-from manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
@@ -30,6 +27,9 @@ from juneau.control.api.resources import (
 from juneau.control.apply import wait_gone
 from juneau.control.store.interface import Busy
 from juneau.model.addressing import InstalledService
+from tests.control.cluster import Cluster, CountingStore, node
+from tests.control.controller_manifests import GATEWAY, GUEST, POOL, PROVIDER, attachment
+from tests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 SHOP = (vpc("shop"), subnet("a", "shop"))
 

@@ -12,12 +12,8 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
-from cluster import parse
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from manifest_text import endpoint, ours, service, subnet, vpc
-from tenant_chart import keys
-from waiting import until
 
 from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
@@ -30,6 +26,10 @@ from juneau.control.store.interface import Expired, Listing, StoreError, Unavail
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
+from tests.control.cluster import parse
+from tests.control.tenant_chart import keys
+from tests.manifest_text import endpoint, ours, service, subnet, vpc
+from tests.waiting import until
 
 HERE = cluster_objects.node_name(0)
 _BUMPED = 10**18

@@ -26,8 +26,6 @@ import dns.reversename
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from node_view import view
-from waiting import WAIT_TIMEOUT_S, wait_until
 
 from bench.peers.process import CACHE
 from e2e.control_plane import SERVICE_CIDR, ControlPlane, free_port
@@ -38,6 +36,8 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.ids import TenantId
 from juneau.services.dns.resolver import Resolver
 from juneau.services.dns.settings import ResolverSettings
+from tests.node_view import view
+from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
 PROGRAM: Final = CACHE / "coredns-v1.15.0/coredns"
 pytestmark = [

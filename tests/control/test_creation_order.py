@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import node_view
 import pytest
-from cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from manifest_text import ROUTING, endpoint, namespace, ours, plain_service, pod, subnet, vpc
-from tenant_chart import BRIDGE, CHART, HUB, POOL, attachment, keys
 
 from juneau.control.api.mutation.service_labels import PROXY_NAME
 from juneau.control.api.resources import (
@@ -30,6 +26,10 @@ from juneau.control.api.resources import (
 )
 from juneau.control.ipam_audit import audit
 from juneau.control.store.interface import NotFound, Refused
+from tests import node_view
+from tests.control.cluster import Cluster
+from tests.control.tenant_chart import BRIDGE, CHART, HUB, POOL, attachment, keys
+from tests.manifest_text import ROUTING, endpoint, namespace, ours, plain_service, pod, subnet, vpc
 
 AS_HELM = sorted(CHART, key=lambda each: (not isinstance(each, Service), each.kind))
 

@@ -9,9 +9,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
-from cluster import Cluster
-from controller_manifests import GUEST, NETWORK_ENDPOINT
-from manifest_text import OURS, endpoint, ours, pod, service, subnet, vpc, with_ip
 
 from juneau.control import manifest_reader
 from juneau.control.api.graph.deletion_protection import FINALIZER, live_root_owner
@@ -33,6 +30,9 @@ from juneau.control.api.resources import (
 )
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Refused
+from tests.control.cluster import Cluster
+from tests.control.controller_manifests import GUEST, NETWORK_ENDPOINT
+from tests.manifest_text import OURS, endpoint, ours, pod, service, subnet, vpc, with_ip
 
 
 class ReferenceCase(NamedTuple):

@@ -5,11 +5,11 @@ import re
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from manifest_text import endpoint, vpc
 from pydantic import TypeAdapter, ValidationError
 
 from juneau.control.api.resources import AllocationClaim, VpcEndpoint
 from juneau.control.api.resources.meta import DnsNameOrWildcard
+from tests.manifest_text import endpoint, vpc
 
 NAME = TypeAdapter(DnsNameOrWildcard)
 PATTERN = re.compile(NAME.json_schema()["pattern"])

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from json_api import Client, JsonApi
-
 from juneau.control.api.resources import NetworkInterface, NetworkInterfaceSpec, ObjectMeta, PodReference, Vpc
 from juneau.control.controllers.base import ready
 from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.testing.network import Network
+from tests.control.json_api import Client, JsonApi
 
 VPC = Vpc(metadata=ObjectMeta(name="blue", uid="7"))
 INTERFACE = NetworkInterface(

@@ -1,8 +1,9 @@
 """A Pod whose fixed address is taken gets the advice that fits its workload."""
 
 import pytest
-from admission_kit import existing, refusal
-from manifest_text import subnet, vpc
+
+from tests.control.admission_kit import existing, refusal
+from tests.manifest_text import subnet, vpc
 
 
 def replica(name, deployment, revision):

@@ -8,8 +8,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from admission_kit import INSTALLATION, existing, parse
-from manifest_text import ROUTING, namespace, pod, service, subnet, vpc
 
 from juneau.control.api.admission import Admission, Denied, tenancy, unserved_service_reasons
 from juneau.control.api.cluster_settings import Installation
@@ -17,6 +15,8 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.resources import Namespace
 from juneau.model.tenant_trust import Tenancy
+from tests.control.admission_kit import INSTALLATION, existing, parse
+from tests.manifest_text import ROUTING, namespace, pod, service, subnet, vpc
 
 ONLY = "allowedNamespaces: {matchLabels: {team: other}}"
 DELETED = "metadata: {deletionTimestamp: '2020-01-01T00:00:00Z', "

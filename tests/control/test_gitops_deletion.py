@@ -6,14 +6,14 @@ import random
 from contextlib import nullcontext
 
 import pytest
-from cluster import parse
-from manifest_text import ours, pod, service, subnet, vpc
-from tenant_chart import CHART, RELEASE, keys
-from waiting import until
 
 from juneau.control.api import resources as res
 from juneau.control.store import paths
 from juneau.control.store.interface import NotFound, Refused
+from tests.control.cluster import parse
+from tests.control.tenant_chart import CHART, RELEASE, keys
+from tests.manifest_text import ours, pod, service, subnet, vpc
+from tests.waiting import until
 
 
 def flux(resource):
@@ -116,7 +116,7 @@ async def test_an_object_that_opts_out_of_pruning_stays_protected(cluster, by, f
 @pytest.mark.api
 async def test_a_foreground_deletion_frees_nothing_that_is_in_use(installed):
     """This is how Argo CD prunes."""
-    from kubernetes_cluster import KubernetesCluster
+    from tests.control.kubernetes_cluster import KubernetesCluster
 
     def parts():
         kinds = res.AllocationClaim, res.AllocationPool, res.RouteTable

@@ -10,15 +10,15 @@ from collections import defaultdict
 from ipaddress import IPv4Address
 
 import pytest
-from manifest_text import ours, subnet, vpc
-from waiting import until
-from watching_node import HERE, THERE, watching
 
 from bench.scale import cluster_objects
 from juneau.control.api import resources as res
 from juneau.control.store import paths
 from juneau.control.store.api_requests import MERGE
 from juneau.packetplane.bpf import abi
+from tests.control.watching_node import HERE, THERE, watching
+from tests.manifest_text import ours, subnet, vpc
+from tests.waiting import until
 
 POOL = "{service: {provider: {natSourceSubnet: default}}, endpointPool: {cidrs: [10.9.0.0/24]}}"
 SHARED = ""

@@ -5,10 +5,6 @@ from __future__ import annotations
 import json
 
 import pytest
-from admission_kit import existing, refusal, warnings
-from cluster import parse
-from manifest_text import ours, service, subnet, vpc
-from waiting import until
 
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import EndpointSlice, RouteTable, Service, Vpc, VpcEndpoint
@@ -17,6 +13,10 @@ from juneau.control.controllers.vpc_endpoint import VpcEndpointController
 from juneau.control.store.interface import Refused
 from juneau.control.webhooks import ingress_warnings
 from juneau.lab.kube import node_port_allocator
+from tests.control.admission_kit import existing, refusal, warnings
+from tests.control.cluster import parse
+from tests.manifest_text import ours, service, subnet, vpc
+from tests.waiting import until
 
 PROVIDER = "{service: {provider: {natSourceSubnet: a}}}"
 OPEN = "{service: {provider: {natSourceSubnet: a, nodePorts: true}}}"

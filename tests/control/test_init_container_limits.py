@@ -6,11 +6,11 @@ import asyncio
 import json
 
 import pytest
-from kubernetes_cluster import KubernetesCluster
-from manifest_text import pod, subnet, vpc
 
 from juneau.control.api.resources.quantities import quantity
 from juneau.model.addressing import InstalledService, PodFile
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.manifest_text import pod, subnet, vpc
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -7,11 +7,12 @@ import subprocess
 from collections.abc import Iterator
 
 import pytest
-from doc_blocks import block, page_of_install
-from installed import Installed
-from manifest_text import endpoint, pod, subnet, vpc
-from processes import Processes
-from waiting import wait_until
+
+from tests.control.installed import Installed
+from tests.control.processes import Processes
+from tests.doc_blocks import block, page_of_install
+from tests.manifest_text import endpoint, pod, subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -9,12 +9,6 @@ import subprocess
 
 import pytest
 import yaml
-from doc_blocks import block
-from installed import DEPLOY
-from kubernetes_cluster import KubernetesCluster
-from manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
-from readmitted_pods import PROBE_PORTS, SERVICES
-from tenant_chart import CHART, keys
 
 from juneau.control.api.mutation import probe_finder
 from juneau.control.api.resources import Pod, RouteTable, Service, Subnet, Vpc
@@ -23,6 +17,12 @@ from juneau.control.store.api_requests import MERGE
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import Refused
 from juneau.model import probe_ports
+from tests.control.installed import DEPLOY
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.control.readmitted_pods import PROBE_PORTS, SERVICES
+from tests.control.tenant_chart import CHART, keys
+from tests.doc_blocks import block
+from tests.manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
 
 pytestmark = pytest.mark.api
 

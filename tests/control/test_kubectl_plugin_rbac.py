@@ -12,11 +12,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from installed import Installed
-from kubernetes_cluster import KubernetesCluster
-from manifest_text import subnet, vpc
 from typer.testing import CliRunner
-from waiting import wait_until
 
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError, Forbidden
 from juneau.cli.kubectl.commands import app
@@ -26,6 +22,10 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import BY_KIND, NetworkInterface, Pod, Resource
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.node.process.event_writer import EventWriter
+from tests.control.installed import Installed
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.manifest_text import subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.asyncio(loop_scope="module")]
 

@@ -7,15 +7,9 @@ import json
 from ipaddress import IPv4Network
 from typing import Any
 
-import large_objects
 import pytest
-from cluster import Cluster, parse
-from counted_calls import counted_calls
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from large_objects import WORST, Document, Place, ours
-from long_lists import having, resource
-from manifest_text import pod, subnet, vpc
 
 from juneau.control.api.admission import Admission, Denied, Refusal
 from juneau.control.api.cluster_settings import Installation
@@ -42,6 +36,12 @@ from juneau.model.addressing import InstalledService
 from juneau.model.tenant_trust import Tenancy
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.proxy.settings import ProxySettings
+from tests import large_objects
+from tests.control.cluster import Cluster, parse
+from tests.control.long_lists import having, resource
+from tests.counted_calls import counted_calls
+from tests.large_objects import WORST, Document, Place, ours
+from tests.manifest_text import pod, subnet, vpc
 
 INSTALLED = (
     InstalledService("dns", 2, settings=DnsSettings),

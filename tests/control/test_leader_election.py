@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from json_api import Client, JsonApi, Trouble
 
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection, LeadershipLost
 from juneau.testing.network import Network
+from tests.control.json_api import Client, JsonApi, Trouble
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/juneau-system/leases/juneau-controller"
 TERMS = ElectionTimings()

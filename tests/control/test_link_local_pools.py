@@ -4,14 +4,14 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
-from admission_cases import pool
-from admission_kit import INSTALLATION, existing, parse, refusal, warnings
-from manifest_text import endpoint, vpc
 
 from juneau.control.api.admission import Admission, Denied
 from juneau.model.link_local_service_addresses import HOST_LINK
 from juneau.packetplane.bpf.abi import GATEWAY_SOURCE
 from juneau.packetplane.types import HOST_LINK_ADDRESS, HOST_NAT_SOURCE
+from tests.control.admission_cases import pool
+from tests.control.admission_kit import INSTALLATION, existing, parse, refusal, warnings
+from tests.manifest_text import endpoint, vpc
 
 ALL = "169.254.0.0/16"
 

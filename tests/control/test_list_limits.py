@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import large_objects
 import pytest
-from cluster import Cluster
-from large_objects import Document, Place, ours
-from long_lists import NAMESPACE, having, resource, with_list
-from manifest_text import subnet, vpc
 
 from juneau.control.api.admission import Admission, Denied, size_limits
 from juneau.control.api.cluster_settings import Installation
@@ -22,6 +17,11 @@ from juneau.services.dns.settings import DnsSettings
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.proxy.settings import ProxySettings
 from juneau.services.syslog.settings import SyslogSettings
+from tests import large_objects
+from tests.control.cluster import Cluster
+from tests.control.long_lists import NAMESPACE, having, resource, with_list
+from tests.large_objects import Document, Place, ours
+from tests.manifest_text import subnet, vpc
 
 SETTINGS = {"dns": DnsSettings, "ntp": NtpSettings, "proxy": ProxySettings, "syslog": SyslogSettings}
 

@@ -12,15 +12,15 @@ from uuid import uuid4
 import pytest
 import pytest_asyncio
 import yaml
-from cluster import Cluster, node
-from manifest_text import subnet, vpc
-from strict_tenancy import ROOT, J, with_policy
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import tenancy
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.interface import StoreError
 from juneau.model.tenant_trust import Tenancy
+from tests.control.cluster import Cluster, node
+from tests.control.strict_tenancy import ROOT, J, with_policy
+from tests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -130,7 +130,7 @@ async def started(request, stack, store, *, strict):
     if store == "embedded":
         cluster = Cluster(tenancy=Tenancy(strict))
     else:
-        from kubernetes_cluster import KubernetesCluster
+        from tests.control.kubernetes_cluster import KubernetesCluster
 
         installed = request.getfixturevalue("installed")
         plane = installed.plane

@@ -6,14 +6,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, parse
-from doc_blocks import ROOT
-from manifest_text import ours, vpc
 
 from juneau.control.api.admission.nat_gateways import differing_lists
 from juneau.control.api.resources import AllocationClaim, NATGateway
 from juneau.control.ipam_audit import audit
 from juneau.control.store.server import ApiServer
+from tests.control.cluster import Cluster, parse
+from tests.doc_blocks import ROOT
+from tests.manifest_text import ours, vpc
 
 
 def gateway(domains=None, name="out"):

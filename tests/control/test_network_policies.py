@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from cluster import Cluster, parse
 
 from juneau.base.interruptible_work import finish
 from juneau.control.api.admission import Admission
@@ -17,6 +16,7 @@ from juneau.control.manifest_reader import ManifestError
 from juneau.control.store.client import read
 from juneau.control.store.interface import Refused
 from juneau.model.netpol.semantics import Direction
+from tests.control.cluster import Cluster, parse
 
 NETWORK = """
 {apiVersion: juneau.loutres.me/v1alpha1, kind: Vpc, metadata: {name: shop}}

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import IPv4Address
 
-from manifest_text import pod, subnet, vpc
-
 from juneau.control import manifest_reader
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
@@ -14,6 +12,7 @@ from juneau.control.api.mutation.keep_injected_fields import keep_additions
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.model.addressing import InstalledService
 from juneau.services.proxy.service import ProxyService
+from tests.manifest_text import pod, subnet, vpc
 
 PLAIN = Installation([InstalledService("dns", 2), ProxyService().claim])
 EXTENDED = replace(

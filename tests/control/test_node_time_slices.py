@@ -11,10 +11,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from cluster import Cluster, parse
-from manifest_text import subnet, vpc
-from waiting import until
-from watching_node import watching, web
 
 from juneau.base import time_slices
 from juneau.control.api import resources as res
@@ -22,6 +18,10 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import ClusterView
 from juneau.node.sync import watch_scope
 from juneau.node.sync.programming_latency import TimedQueue
+from tests.control.cluster import Cluster, parse
+from tests.control.watching_node import watching, web
+from tests.manifest_text import subnet, vpc
+from tests.waiting import until
 
 COUNT = 40
 FEW = 5

@@ -9,16 +9,16 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from cluster import Cluster, parse
-from manifest_text import endpoint, ours, subnet, vpc
-from waiting import until
-from watching_node import HERE, THERE, Watcher, watching, web
 
 from bench.scale import cluster_objects
 from juneau.control.api import resources as res
 from juneau.control.api.watch_selectors import VPC_LABEL, Selector
 from juneau.control.store.status_error_conversion import to_error
 from juneau.node.sync import reconciler
+from tests.control.cluster import Cluster, parse
+from tests.control.watching_node import HERE, THERE, Watcher, watching, web
+from tests.manifest_text import endpoint, ours, subnet, vpc
+from tests.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from manifest_text import vpc
-from policy_attempts import check_roles, check_tenants
-from waiting import wait_until
 
 from e2e.control_plane import ControlPlane
+from tests.control.policy_attempts import check_roles, check_tenants
+from tests.manifest_text import vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.api
 

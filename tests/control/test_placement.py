@@ -6,9 +6,6 @@ import base64
 import json
 
 import pytest
-from cluster import Cluster, parse
-from json_api import Client, JsonApi
-from manifest_text import namespace, pod, subnet, vpc
 
 from juneau.control.api.admission import Admission
 from juneau.control.api.resources import ALL, Node, ObjectMeta, Pod
@@ -17,6 +14,9 @@ from juneau.control.store.interface import Refused
 from juneau.control.webhooks.certificate_rotation import TENANCY_CONFIGURATION
 from juneau.control.webhooks.review import Reviewer
 from juneau.model.tenant_trust import Tenancy
+from tests.control.cluster import Cluster, parse
+from tests.control.json_api import Client, JsonApi
+from tests.manifest_text import namespace, pod, subnet, vpc
 
 READY = "juneau.loutres.me/ready"
 ABSENT = "juneau.loutres.me/absent"

@@ -7,13 +7,13 @@ import random
 import re
 
 import pytest
-from installed import DEPLOY, Installed
-from manifest_text import namespace, subnet, vpc
-from processes import Processes
-from waiting import wait_until, wait_until_gone
 
 from juneau.control.api.resources import Node, PodSpec
 from juneau.control.webhooks.daemon_set_nodes import includes
+from tests.control.installed import DEPLOY, Installed
+from tests.control.processes import Processes
+from tests.manifest_text import namespace, subnet, vpc
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.api
 

@@ -6,16 +6,16 @@ from datetime import timedelta
 from ipaddress import IPv4Address
 
 import pytest
-from admission_kit import existing, refusal
-from manifest_text import ours, service, subnet, vpc
-from waiting import until
-from watching_node import HERE, THERE, watching
 
 from bench.scale import cluster_objects
 from juneau.control.api import resources as res
 from juneau.control.api.resources.vpc_endpoint import POD_ADDRESSES
 from juneau.control.controllers import vpc_endpoint_pod_addresses
 from juneau.packetplane.bpf import abi
+from tests.control.admission_kit import existing, refusal
+from tests.control.watching_node import HERE, THERE, watching
+from tests.manifest_text import ours, service, subnet, vpc
+from tests.waiting import until
 
 POOL = "{service: {provider: {natSourceSubnet: default}}, endpointPool: {cidrs: [%s]}}"
 

@@ -6,11 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 from ipaddress import IPv4Address, IPv4Network
 
-import node_view
 import pytest
-from cluster import Cluster, parse
-from json_api import Client, JsonApi
-from manifest_text import ours, pod, subnet, vpc
 
 from juneau.control import ipam_audit
 from juneau.control.api.cluster_settings import Installation
@@ -18,6 +14,10 @@ from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.model import egress_destinations
 from juneau.testing.network import Network
+from tests import node_view
+from tests.control.cluster import Cluster, parse
+from tests.control.json_api import Client, JsonApi
+from tests.manifest_text import ours, pod, subnet, vpc
 
 FIRST, SECOND = IPv4Network("10.244.0.0/16"), IPv4Network("100.64.0.0/10")
 
@@ -29,7 +29,7 @@ async def cluster(request):
         if request.param == "embedded":
             made = Cluster()
         else:
-            from kubernetes_cluster import KubernetesCluster
+            from tests.control.kubernetes_cluster import KubernetesCluster
 
             made = await stack.enter_async_context(KubernetesCluster(request.getfixturevalue("installed")))
         yield made

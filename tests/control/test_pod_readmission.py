@@ -8,11 +8,8 @@ import json
 from copy import deepcopy
 
 import pytest
-from admission_kit import parse
 from hypothesis import given
 from hypothesis import strategies as st
-from manifest_text import namespace, subnet, vpc
-from readmitted_pods import PROBE_PORTS, SERVICES, SUBNET
 
 from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import Installation
@@ -22,6 +19,9 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.webhooks.review import Reviewer
 from juneau.model import probe_ports
+from tests.control.admission_kit import parse
+from tests.control.readmitted_pods import PROBE_PORTS, SERVICES, SUBNET
+from tests.manifest_text import namespace, subnet, vpc
 
 OFF = "{virtualServices: {ntp: {enabled: false}, proxy: {enabled: false}}}"
 

@@ -9,11 +9,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
-from cluster import Cluster, parse
-from cluster_policies import ALL_PODS, egress, resource
-from faulty_proxy import FaultyProxy
-from manifest_text import subnet, vpc
-from waiting import until
 
 from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
@@ -26,6 +21,11 @@ from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
+from tests.cluster_policies import ALL_PODS, egress, resource
+from tests.control.cluster import Cluster, parse
+from tests.control.faulty_proxy import FaultyProxy
+from tests.manifest_text import subnet, vpc
+from tests.waiting import until
 
 KEY = res.Key("NetworkEndpoint", "new.eth0", "default")
 DENY = """

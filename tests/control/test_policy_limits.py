@@ -1,11 +1,11 @@
 """Admission refuses the creation and growth of NetworkPolicies above a limit, and nothing else."""
 
 import pytest
-from large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 from juneau.control.api.admission.network_policy_limits import network_policy, within_limits
 from juneau.control.api.conversion.network_policy_size import NAMESPACE_POLICIES
 from juneau.control.api.graph.object_index import Objects
+from tests.large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 
 def refusals(new, old=None, others=()):

@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from admission_kit import existing
-from cluster import Cluster
-from controller_manifests import GUEST, ONE_IP, ZONE, record
-from manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 from juneau.control.api.conversion.dns_name_conflicts import UnusableRecord, addresses
 from juneau.control.api.resources import (
@@ -18,6 +14,10 @@ from juneau.control.api.resources import (
     Pod,
     VpcEndpoint,
 )
+from tests.control.admission_kit import existing
+from tests.control.cluster import Cluster
+from tests.control.controller_manifests import GUEST, ONE_IP, ZONE, record
+from tests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 WEB = "{podSelector: {namespace: default, selector: {matchLabels: {app: web}}}}"
 NETWORK = (GUEST, subnet("a", "guest"), ZONE)

@@ -10,14 +10,14 @@ from datetime import UTC, datetime
 
 import pytest
 import yaml
-from installed import DEPLOY, Installed
-from manifest_text import endpoint, ours, pod, subnet, vpc
-from measurements import measure, measure_seconds
-from processes import Processes
-from vpc_endpoint_example import DOCUMENT, DOCUMENT_ROUTES, is_part
-from waiting import wait_until
 
 from juneau import __version__
+from tests.control.installed import DEPLOY, Installed
+from tests.control.processes import Processes
+from tests.control.vpc_endpoint_example import DOCUMENT, DOCUMENT_ROUTES, is_part
+from tests.manifest_text import endpoint, ours, pod, subnet, vpc
+from tests.measurements import measure, measure_seconds
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -13,9 +13,6 @@ from typing import Any, NamedTuple
 
 import pytest
 import yaml
-from controller_manifests import NETWORK_ENDPOINT
-from installed import DEPLOY, Installed
-from waiting import until, wait_until
 
 from juneau.control.api.resources import NetworkEndpoint, Node
 from juneau.control.api.watch_selectors import EVERYTHING
@@ -28,6 +25,9 @@ from juneau.node.cni.settings import CniSettings
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.process.run import check_permissions
 from juneau.node.sync import view_builder, watch_scope
+from tests.control.controller_manifests import NETWORK_ENDPOINT
+from tests.control.installed import DEPLOY, Installed
+from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.api
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from cluster import Cluster
-from doc_blocks import block
-from manifest_text import service
-
 from juneau.control.api.resources import DNSRecord, RouteTable, TransitGatewayRouteTable, VpcEndpoint
+from tests.control.cluster import Cluster
+from tests.doc_blocks import block
+from tests.manifest_text import service
 
 PAGE = (Path(__file__).parents[2] / "docs/operate/networks.md").read_text()
 

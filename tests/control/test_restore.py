@@ -5,9 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from cluster import Cluster, node, parse
-from manifest_text import endpoint, ours, pod, service, subnet, vpc
-from waiting import until
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion import recorded_addresses
@@ -16,6 +13,9 @@ from juneau.control.apply import apply
 from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import AlreadyExists, Refused
+from tests.control.cluster import Cluster, node, parse
+from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
+from tests.waiting import until
 
 embedded = pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 

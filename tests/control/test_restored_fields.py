@@ -7,11 +7,11 @@ test_webhooks.py, and the conditions of a daemon's Pod in tests/node/workers/tes
 from __future__ import annotations
 
 import pytest
-from manifest_text import endpoint, namespace, ours, plain_service, pod, service, subnet, vpc
 
 from juneau.control.api import resources as res
 from juneau.control.api.mutation.service_labels import PROXY_NAME
 from juneau.control.api.watch_selectors import VPC_LABEL
+from tests.manifest_text import endpoint, namespace, ours, plain_service, pod, service, subnet, vpc
 
 J = res.ANNOTATION
 BLUE = vpc("blue", "{service: {internal: true}, endpointPool: {cidrs: [10.9.0.0/28]}}")
@@ -111,7 +111,7 @@ async def test_a_running_pod_gets_its_address_back_when_its_interface_is_lost(cl
 
 @pytest.mark.api
 async def test_probe_ports_are_restored(installed):
-    from kubernetes_cluster import KubernetesCluster
+    from tests.control.kubernetes_cluster import KubernetesCluster
 
     async with KubernetesCluster(installed) as cluster:
         await cluster.start()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from cluster import Cluster, parse
-from manifest_text import pod, subnet, vpc
-from waiting import until
 
 from juneau.control.api.resources import NetworkInterface, Pod
 from juneau.control.controllers import ipam
 from juneau.control.controllers.ipam import ReuseDelay
+from tests.control.cluster import Cluster, parse
+from tests.manifest_text import pod, subnet, vpc
+from tests.waiting import until
 
 PINNED = "10.80.0.5"
 """The lowest free address, which an unpinned Pod would get."""

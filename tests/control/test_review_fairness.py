@@ -8,17 +8,17 @@ from functools import partial
 from typing import Any
 
 import pytest
-from cluster import Cluster, parse
-from counted_calls import counted_calls
-from long_lists import NAMESPACE, having, with_list
-from manifest_text import pod, service, subnet, vpc
-from stale_webhooks import Webhooks
 
 from juneau.base import time_slices
 from juneau.control.api.admission import Denied, Refusal
 from juneau.control.api.resources import Key, NetworkInterface, OwnerReference, Vpc
 from juneau.control.webhooks.fairness import Scheduler, tenant_of_review
 from juneau.control.webhooks.review import Reviewer
+from tests.control.cluster import Cluster, parse
+from tests.control.long_lists import NAMESPACE, having, with_list
+from tests.control.stale_webhooks import Webhooks
+from tests.counted_calls import counted_calls
+from tests.manifest_text import pod, service, subnet, vpc
 
 
 def body(**request: Any) -> bytes:

@@ -1,6 +1,6 @@
 """The work of the controllers grows with the number of objects, not faster.
 
-A test cannot measure time and memory reliably. `python tests/control/test_scale.py 1000 10` prints them for
+A test cannot measure time and memory reliably. `python -m tests.control.test_scale 1000 10` prints them for
 1000 Subnets, 10 in each Vpc.
 """
 
@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from resource import RUSAGE_SELF, getrusage
 
 import pytest
-from cluster import Cluster, CountingStore
-from controller_manifests import POOL
-from manifest_text import backends, endpoint, subnet, vpc, with_ip
 
 from juneau.control import manifest_reader
 from juneau.control.api.resources import Resource, VpcEndpoint
 from juneau.node.base.python_gc_tuning import rare_collections
+from tests.control.cluster import Cluster, CountingStore
+from tests.control.controller_manifests import POOL
+from tests.manifest_text import backends, endpoint, subnet, vpc, with_ip
 
 
 @pytest.mark.slow

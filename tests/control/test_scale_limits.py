@@ -5,14 +5,14 @@ from __future__ import annotations
 import cProfile
 
 import pytest
-from cluster import Cluster, parse
-from manifest_text import subnet, vpc
 
 from bench.scale import cluster_objects
 from juneau.control.api.admission.vpcs_subnets_route_tables import MAX_SUBNETS
 from juneau.control.api.discovery import crds
 from juneau.control.api.resources import Node, RouteTable, Vpc
 from juneau.control.store.interface import Refused
+from tests.control.cluster import Cluster, parse
+from tests.manifest_text import subnet, vpc
 
 
 async def test_a_subnet_that_does_not_fit_into_route_tables_is_refused():

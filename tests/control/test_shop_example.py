@@ -9,13 +9,13 @@ import subprocess
 from contextlib import AsyncExitStack
 
 import pytest
-from doc_blocks import ROOT, block
-from kubernetes_cluster import KubernetesCluster
-from strict_tenancy import with_policy
-from waiting import until
 
 from juneau.control.api.resources import NATGateway, Pod, RouteTable, Subnet
 from juneau.model.tenant_trust import Tenancy
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.control.strict_tenancy import with_policy
+from tests.doc_blocks import ROOT, block
+from tests.waiting import until
 
 pytestmark = pytest.mark.api
 

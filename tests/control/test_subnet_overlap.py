@@ -6,12 +6,12 @@ from contextlib import AsyncExitStack
 from ipaddress import IPv4Network
 
 import pytest
-from cluster import Cluster, node, parse
-from manifest_text import subnet, vpc
 
 from juneau.control.api.resources import Node, Subnet
 from juneau.control.store.interface import Refused
 from juneau.model.tenant_trust import Tenancy
+from tests.control.cluster import Cluster, node, parse
+from tests.manifest_text import subnet, vpc
 
 OVERLAPS = {
     "10.244.7.0/24": "Pod range 10.244.0.0/16",
@@ -33,7 +33,7 @@ async def start(request):
             if request.param == "embedded":
                 cluster = Cluster(**options)
             else:
-                from kubernetes_cluster import KubernetesCluster
+                from tests.control.kubernetes_cluster import KubernetesCluster
 
                 installed = request.getfixturevalue("installed")
                 cluster = await stack.enter_async_context(KubernetesCluster(installed, **options))

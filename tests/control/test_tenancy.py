@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import admission_kit as kit
-import node_view
 import pytest
-from cluster import Cluster, parse
-from manifest_text import endpoint, namespace, plain_service, pod, service, subnet, vpc
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import (
@@ -26,6 +22,10 @@ from juneau.model.virtual_service_settings import ServerNotAllowed, read
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.syslog.settings import SyslogSettings
+from tests import node_view
+from tests.control import admission_kit as kit
+from tests.control.cluster import Cluster, parse
+from tests.manifest_text import endpoint, namespace, plain_service, pod, service, subnet, vpc
 
 SPEC = "{service: {consume: true}, endpointPool: {cidrs: [10.80.255.0/28]}%s}"
 OPEN, NARROW = vpc("blue", SPEC % ""), vpc("blue", SPEC % ", allowedNamespaces: {matchLabels: {team: blue}}")

@@ -8,12 +8,8 @@ import re
 from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 
-import node_view
 import pytest
 import pytest_asyncio
-from cluster import SERVICES, Cluster
-from manifest_text import subnet, vpc
-from strict_tenancy import ROOT, J, with_policy
 
 from juneau.control.api.resources import BY_KIND, NetworkInterface, Pod, Service
 from juneau.control.store.interface import Refused
@@ -22,6 +18,10 @@ from juneau.model.virtual_service_settings import ServerNotAllowed
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 from juneau.services.syslog.service import SyslogService
 from juneau.services.syslog.settings import SyslogSettings
+from tests import node_view
+from tests.control.cluster import SERVICES, Cluster
+from tests.control.strict_tenancy import ROOT, J, with_policy
+from tests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -160,7 +160,7 @@ async def tenant(request):
         if store == "embedded":
             cluster = Cluster(**options)
         else:
-            from kubernetes_cluster import KubernetesCluster
+            from tests.control.kubernetes_cluster import KubernetesCluster
 
             installed = request.getfixturevalue("installed")
             cluster = await stack.enter_async_context(KubernetesCluster(installed, **options))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from cluster import Cluster
-from manifest_text import pod, service, subnet, vpc
 
 from juneau.base import time_slices
 from juneau.control.api import resources as res
 from juneau.control.api.graph.tenant_attribution import CLUSTER, tenant_of
 from juneau.control.api.resources import Key
+from tests.control.cluster import Cluster
+from tests.manifest_text import pod, service, subnet, vpc
 
 BLUE = Key("Vpc", "blue")
 

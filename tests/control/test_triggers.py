@@ -8,17 +8,17 @@ from contextlib import suppress
 from functools import cache
 
 import pytest
-from cluster import Cluster, node, parse
-from controller_manifests import GATEWAY, attachment
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from manifest_text import backends, endpoint, namespace, ours, subnet, vpc, with_ip
-from remote_store import RemoteStore
 
 from bench.scale import cluster_objects
 from juneau.control.api import resources as res
 from juneau.control.controllers import fair_queue, ipam
 from juneau.control.store.interface import StoreError
+from tests.control.cluster import Cluster, node, parse
+from tests.control.controller_manifests import GATEWAY, attachment
+from tests.control.remote_store import RemoteStore
+from tests.manifest_text import backends, endpoint, namespace, ours, subnet, vpc, with_ip
 
 _FLUX = {"kustomize.toolkit.fluxcd.io/name": "tenants"}
 """With this label, an object can be deleted while it is in use."""

@@ -16,11 +16,6 @@ from unittest.mock import patch
 
 import pytest
 import yaml
-from json_api import Client, JsonApi
-from manifest_text import endpoint, pod, service, subnet, vpc
-from scraped_metrics import total
-from stale_webhooks import Webhooks
-from waiting import until
 
 from juneau.base import certificates
 from juneau.base.certificates import hosts_of
@@ -40,6 +35,11 @@ from juneau.control.api.resources import (
 from juneau.control.store.interface import Unavailable
 from juneau.control.webhooks import certificate_rotation
 from juneau.control.webhooks.certificate_rotation import CertificateRotation
+from tests.control.json_api import Client, JsonApi
+from tests.control.stale_webhooks import Webhooks
+from tests.manifest_text import endpoint, pod, service, subnet, vpc
+from tests.scraped_metrics import total
+from tests.waiting import until
 
 NAMESPACE = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {juneau.loutres.me/subnet: a}}\n"
 ALLOWED = {"allowed": True, "uid": "7", "patch": "", "patchType": ""}

@@ -7,11 +7,11 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
-from manifest_text import OURS, vpc
-from manifest_variants import FORMS, SCALARS
 
 from juneau.control import manifest_reader, yaml_reader
 from juneau.control.api.manifest.manifest_errors import ManifestError
+from tests.manifest_text import OURS, vpc
+from tests.manifest_variants import FORMS, SCALARS
 
 CONFIG = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"
 

@@ -7,15 +7,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from cluster import Cluster
-from manifest_text import service
-from waiting import until
-
 from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.control.api.watch_selectors import Selector
 from juneau.node.node import Node
 from juneau.node.sync import reconciler
+from tests.control.cluster import Cluster
+from tests.manifest_text import service
+from tests.waiting import until
 
 HERE, THERE = 0, 1
 

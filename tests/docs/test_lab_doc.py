@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from doc_blocks import LAB, block
+
+from tests.doc_blocks import LAB, block
 
 needs_kubectl = pytest.mark.skipif(
     not (shutil.which("kubectl") and shutil.which("systemd-socket-activate")),

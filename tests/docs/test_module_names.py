@@ -10,9 +10,9 @@ from collections import defaultdict
 from functools import cache
 
 import pytest
-from doc_blocks import ROOT
 
 from juneau.deprecated.modules import MOVED_MODULES
+from tests.doc_blocks import ROOT
 
 SOURCES = [path for path in sorted((ROOT / "juneau").rglob("*.py")) if "deprecated" not in path.parts]
 PAGES = [*(ROOT / name for name in ("README.md", "CONTRIBUTING.md")), *sorted((ROOT / "docs").rglob("*.md"))]

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 from functools import cache
 
-from doc_blocks import ROOT, anchors
-
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain
+from tests.doc_blocks import ROOT, anchors
 
 PAGES = [ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md", "bench/README.md")]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))

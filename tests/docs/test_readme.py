@@ -8,7 +8,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from doc_blocks import ROOT, anchors, prose
+
+from tests.doc_blocks import ROOT, anchors, prose
 
 PAGES = [
     *sorted(ROOT.glob("*.md")),

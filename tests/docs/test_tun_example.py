@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from doc_blocks import ROOT, block
+
+from tests.doc_blocks import ROOT, block
 
 
 @pytest.mark.root

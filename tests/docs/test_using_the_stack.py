@@ -7,8 +7,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from doc_blocks import block
-from install_line import install
+
+from tests.doc_blocks import block
+from tests.install_line import install
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from doc_blocks import block
-from install_line import install
+
+from tests.doc_blocks import block
+from tests.install_line import install
 
 PAGE = "docs/services/deploy.md"
 

@@ -7,8 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from doc_blocks import LAB, ROOT, block
-from install_line import install
+
+from tests.doc_blocks import LAB, ROOT, block
+from tests.install_line import install
 
 PAGE = "docs/start/write-a-service.md"
 

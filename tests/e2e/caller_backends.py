@@ -4,11 +4,11 @@ import re
 import shutil
 import subprocess
 
-import images
 import yaml
-from doc_blocks import ROOT
 
 from e2e.cluster.client import prepare
+from tests.doc_blocks import ROOT
+from tests.e2e import images
 
 IMAGE = "docker.io/library/servers:1"
 NAMESPACE = "platform"

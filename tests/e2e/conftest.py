@@ -11,16 +11,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import greeting_service
-import node_state
 import pytest
-import shop_example
-import tenants
-from doc_commands import follow
 
 from e2e.cluster.client import LOGS, Client, made_by
 from e2e.cluster.cluster import Cluster
 from e2e.kind.cluster import KindCluster
+from tests.e2e import greeting_service, node_state, shop_example, tenants
+from tests.e2e.doc_commands import follow
 
 _PROJECT: Final = Path(__file__).parents[2]
 

@@ -8,11 +8,11 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-import greeting_service
 import yaml
-from doc_blocks import ROOT, block, page_of_install
 
 from e2e.cluster.client import Client
+from tests.doc_blocks import ROOT, block, page_of_install
+from tests.e2e import greeting_service
 
 _PAGE: Final = "docs/operate/install.md"
 

@@ -13,10 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from doc_blocks import ROOT
-from objects import ours
-
 from e2e.cluster.client import Client
+from tests.doc_blocks import ROOT
+from tests.e2e.objects import ours
 
 EARLIER: Final = "be642acb2176a66ff92040772fc88d139ab84be7"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"

@@ -9,9 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from waiting import wait_until
-
 from e2e.cluster.client import Client, Host
+from tests.waiting import wait_until
 
 ADDRESS: Final = "198.51.100.10"
 _ROUTER: Final = "198.51.100.1"

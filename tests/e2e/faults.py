@@ -11,10 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from objects import Object, ours, pod, service
-
 from e2e.cluster.client import Client
 from juneau.control.api.resources import ANNOTATION
+from tests.e2e.objects import Object, ours, pod, service
 
 NAMESPACE: Final = "shop"
 PASSWORD: Final = "correct-horse-battery"

@@ -5,10 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-import images
-from doc_blocks import ROOT
-
 from e2e.cluster.client import Client
+from tests.doc_blocks import ROOT
+from tests.e2e import images
 
 IMAGE: Final = "localhost/greeting:1"
 PORT: Final = 7000

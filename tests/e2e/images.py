@@ -7,9 +7,8 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from doc_blocks import ROOT
-
 from e2e.cluster.client import Client
+from tests.doc_blocks import ROOT
 
 PYTHON: Final = "docker.io/library/python:3"
 """The image of the manual's examples."""

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-import images
 import pytest
-from objects import Object, ours
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e import images
+from tests.e2e.objects import Object, ours
+from tests.waiting import wait_until
 
 PROCESSES: Final = 6
 STAND_INS: Final = ("/agnhost:", "/busybox:", "/glibc-dns-testing:", "/nginx:", "/pause:")

@@ -10,13 +10,12 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-import external_server
-import images
 import pytest
-from doc_blocks import ROOT
-from doc_commands import follow
 
 from e2e.cluster.client import prepare
+from tests.doc_blocks import ROOT
+from tests.e2e import external_server, images
+from tests.e2e.doc_commands import follow
 
 PAGE = "examples/shop/README.md"
 FIRST = [f"10.80.0.{number}" for number in range(4, 8)]

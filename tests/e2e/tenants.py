@@ -7,10 +7,9 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import product
 from typing import Final
 
-from objects import ours, pod, service
-from waiting import wait_until
-
 from e2e.cluster.client import Client
+from tests.e2e.objects import ours, pod, service
+from tests.waiting import wait_until
 
 NAMESPACE: Final = "tenants"
 BLUE, GREEN = TENANTS = ("blue", "green")

@@ -13,18 +13,22 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
 
-import images
-import node_state
 import pytest
-import traffic
-from doc_commands import follow
-from earlier_release import check_out, list_objects, top_layer, wait_for_new_controllers, wait_for_rollouts
-from objects import ours, pod, service
-from stored_data import by_name, lost
-from waiting import wait_until, wait_until_gone
 
 from e2e.cluster.client import Client
 from juneau.control.api import generated_names
+from tests.e2e import images, node_state, traffic
+from tests.e2e.doc_commands import follow
+from tests.e2e.earlier_release import (
+    check_out,
+    list_objects,
+    top_layer,
+    wait_for_new_controllers,
+    wait_for_rollouts,
+)
+from tests.e2e.objects import ours, pod, service
+from tests.stored_data import by_name, lost
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

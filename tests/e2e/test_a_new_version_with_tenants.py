@@ -9,14 +9,20 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-import images
-import node_state
 import pytest
-from doc_blocks import ROOT
-from doc_commands import follow
-from earlier_release import check_out, list_objects, top_layer, wait_for_new_controllers, wait_for_rollouts
-from objects import ours, pod
-from waiting import wait_until, wait_until_gone
+
+from tests.doc_blocks import ROOT
+from tests.e2e import images, node_state
+from tests.e2e.doc_commands import follow
+from tests.e2e.earlier_release import (
+    check_out,
+    list_objects,
+    top_layer,
+    wait_for_new_controllers,
+    wait_for_rollouts,
+)
+from tests.e2e.objects import ours, pod
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

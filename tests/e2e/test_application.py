@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 
-import external_server
 import pytest
-import shop_example
-from objects import ours, service
-from shop_example import FIRST
-from waiting import wait_until
+
+from tests.e2e import external_server, shop_example
+from tests.e2e.objects import ours, service
+from tests.e2e.shop_example import FIRST
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

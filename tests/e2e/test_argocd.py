@@ -2,16 +2,15 @@
 
 import shutil
 
-import argocd
-import node_state
 import pytest
 import yaml
-from doc_blocks import ROOT
-from doc_commands import follow
-from objects import ours, pod, service
-from waiting import wait_until, wait_until_gone
 
 from e2e.cluster.cluster import Cluster
+from tests.doc_blocks import ROOT
+from tests.e2e import argocd, node_state
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import ours, pod, service
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 

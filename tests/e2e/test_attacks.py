@@ -6,10 +6,20 @@ import json
 from typing import Final
 
 import pytest
-from objects import pod, service
-from tenants import BLUE, NAMESPACE, ONLY_GREEN, address, call, juneau, run, wait_reached, wait_ready
 
 from e2e.cluster.client import Client
+from tests.e2e.objects import pod, service
+from tests.e2e.tenants import (
+    BLUE,
+    NAMESPACE,
+    ONLY_GREEN,
+    address,
+    call,
+    juneau,
+    run,
+    wait_reached,
+    wait_ready,
+)
 
 pytestmark = pytest.mark.cluster
 

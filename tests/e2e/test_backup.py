@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import faults
-import greeting_service
 import pytest
-from doc_commands import follow
-from objects import ours, pod, service
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e import faults, greeting_service
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import ours, pod, service
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from ipaddress import IPv4Network
 
 import pytest
-from objects import ours, pod, service
 
 from e2e.cluster.client import Client
+from tests.e2e.objects import ours, pod, service
 
 pytestmark = pytest.mark.cluster
 

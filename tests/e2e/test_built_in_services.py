@@ -11,11 +11,11 @@ from functools import partial
 from typing import Final
 
 import pytest
-from doc_blocks import block
-from objects import Object, ours, pod
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.doc_blocks import block
+from tests.e2e.objects import Object, ours, pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

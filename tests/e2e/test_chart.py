@@ -12,14 +12,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import images
 import pytest
 import yaml
-from doc_blocks import ROOT
-from doc_commands import follow
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.doc_blocks import ROOT
+from tests.e2e import images
+from tests.e2e.doc_commands import follow
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

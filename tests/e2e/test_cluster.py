@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from objects import pod, service
 
 from e2e.cluster.client import Client
+from tests.e2e.objects import pod, service
 
 pytestmark = pytest.mark.cluster
 

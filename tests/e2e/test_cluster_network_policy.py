@@ -6,7 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from objects import ours
+
+from tests.e2e.objects import ours
 
 pytestmark = [pytest.mark.cluster, pytest.mark.conformance]
 

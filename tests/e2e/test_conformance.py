@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-import kubernetes_suite
 import pytest
 
 from e2e.cluster.client import Client
+from tests.e2e import kubernetes_suite
 
 pytestmark = [pytest.mark.cluster, pytest.mark.conformance]
 

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
-import external_server
 import pytest
-from greeting_service import BROKER_ADDRESS, BROKER_SECRET
-from objects import ours, pod
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e import external_server
+from tests.e2e.greeting_service import BROKER_ADDRESS, BROKER_SECRET
+from tests.e2e.objects import ours, pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

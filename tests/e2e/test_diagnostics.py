@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from tenants import BLUE, NAMESPACE, ONLY_GREEN, address, juneau, run
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e.tenants import BLUE, NAMESPACE, ONLY_GREEN, address, juneau, run
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -1,8 +1,9 @@
 """`kubectl juneau audit` warns of a node whose CNI plugin encrypts only the traffic of ordinary Pods."""
 
 import pytest
-from faults import plugin
-from waiting import wait_until
+
+from tests.e2e.faults import plugin
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

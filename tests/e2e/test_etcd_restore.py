@@ -1,12 +1,12 @@
 """After etcd is restored from a snapshot, nodes, controllers and webhooks follow the restored objects."""
 
 import pytest
-from faults import plugin
-from objects import ours, pod, service
-from tenants import BLUE, NAMESPACE, address, try_call, wait_reached, wait_ready
-from waiting import wait_until
 
 from e2e.cluster.cluster import Cluster
+from tests.e2e.faults import plugin
+from tests.e2e.objects import ours, pod, service
+from tests.e2e.tenants import BLUE, NAMESPACE, address, try_call, wait_reached, wait_ready
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

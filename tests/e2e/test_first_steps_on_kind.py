@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 
-import images
 import pytest
-from doc_commands import follow
+
+from tests.e2e import images
+from tests.e2e.doc_commands import follow
 
 pytestmark = pytest.mark.cluster
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import images
 import pytest
-from doc_commands import follow
+
+from tests.e2e import images
+from tests.e2e.doc_commands import follow
 
 pytestmark = pytest.mark.cluster
 

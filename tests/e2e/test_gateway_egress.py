@@ -2,11 +2,12 @@
 
 import json
 
-import external_server
 import pytest
-from objects import ours, pod, service
-from tenants import BLUE, NAMESPACE, juneau, run, wait_ready
-from waiting import wait_until
+
+from tests.e2e import external_server
+from tests.e2e.objects import ours, pod, service
+from tests.e2e.tenants import BLUE, NAMESPACE, juneau, run, wait_ready
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from waiting import wait_until_gone
 
 from e2e.cluster import cgroups
 from e2e.cluster.client import Client
+from tests.waiting import wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

@@ -6,8 +6,9 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from objects import ours, service
-from waiting import wait_until
+
+from tests.e2e.objects import ours, service
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

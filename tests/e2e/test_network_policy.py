@@ -3,11 +3,12 @@
 import os
 import re
 
-import kubernetes_suite
 import pytest
-from tenants import BLUE, GREEN, NAMESPACE, address, try_call, wait_reached
-from tenants import juneau as on_node
-from waiting import wait_until
+
+from tests.e2e import kubernetes_suite
+from tests.e2e.tenants import BLUE, GREEN, NAMESPACE, address, try_call, wait_reached
+from tests.e2e.tenants import juneau as on_node
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -1,7 +1,8 @@
 """An operator checks a node beforehand, and is told of a kernel that rejects the BPF programs."""
 
 import pytest
-from doc_commands import follow
+
+from tests.e2e.doc_commands import follow
 
 pytestmark = pytest.mark.cluster
 

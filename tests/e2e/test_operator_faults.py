@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Final
 from zipfile import ZipFile
 
-import faults
 import pytest
-from doc_blocks import block
-from faults import plugin
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.doc_blocks import block
+from tests.e2e import faults
+from tests.e2e.faults import plugin
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

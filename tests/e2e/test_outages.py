@@ -10,11 +10,11 @@ from functools import partial
 from typing import Final
 
 import pytest
-from objects import pod
-from tenants import BLUE, NAMESPACE, TENANTS, address, run, wait_reached, wait_ready
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e.objects import pod
+from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, wait_reached, wait_ready
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import pytest
-from objects import Object, ours, pod, service
-from tenants import BLUE, NAMESPACE, address, call, run, wait_reached, wait_ready
-from waiting import wait_until, wait_until_gone
 
 from e2e.cluster.client import Client, Host
+from tests.e2e.objects import Object, ours, pod, service
+from tests.e2e.tenants import BLUE, NAMESPACE, address, call, run, wait_reached, wait_ready
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

@@ -6,12 +6,12 @@ import json
 from typing import Final
 
 import pytest
-from faults import plugin
-from objects import Object, pod
-from tenants import BLUE, CIDR, NAMESPACE
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e.faults import plugin
+from tests.e2e.objects import Object, pod
+from tests.e2e.tenants import BLUE, CIDR, NAMESPACE
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from typing import Final
 
 import pytest
-from objects import Object, pod
-from tenants import TENANTS
 
 from e2e.cluster.client import Client
+from tests.e2e.objects import Object, pod
+from tests.e2e.tenants import TENANTS
 
 pytestmark = pytest.mark.cluster
 

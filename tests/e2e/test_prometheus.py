@@ -6,15 +6,15 @@ import subprocess
 from contextlib import contextmanager
 
 import pytest
-import shop_example
 import yaml
-from doc_blocks import ROOT, block
-from faults import plugin
-from objects import ours, pod, service
-from waiting import wait_until
 
 from e2e.cluster.client import made_by
 from e2e.cluster.cluster import Cluster
+from tests.doc_blocks import ROOT, block
+from tests.e2e import shop_example
+from tests.e2e.faults import plugin
+from tests.e2e.objects import ours, pod, service
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,17 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-import faults
-import greeting_service
-import images
 import pytest
-import traffic
-from doc_commands import follow
-from measurements import measure_seconds
-from objects import pod
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e import faults, greeting_service, images, traffic
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import pod
+from tests.measurements import measure_seconds
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

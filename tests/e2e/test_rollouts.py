@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 
 import pytest
-import traffic
-from doc_commands import follow
-from objects import pod
-from waiting import wait_until
+
+from tests.e2e import traffic
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -12,16 +12,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-import greeting_service
-import images
 import pytest
 import yaml
-from doc_blocks import ROOT
-from doc_commands import follow
-from tenants import BLUE, GREEN, run
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.doc_blocks import ROOT
+from tests.e2e import greeting_service, images
+from tests.e2e.doc_commands import follow
+from tests.e2e.tenants import BLUE, GREEN, run
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 

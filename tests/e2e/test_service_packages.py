@@ -7,15 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-import greeting_service
-import images
 import pytest
-from doc_commands import follow
 from prometheus_client.parser import text_string_to_metric_families
-from tenants import BLUE, run
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e import greeting_service, images
+from tests.e2e.doc_commands import follow
+from tests.e2e.tenants import BLUE, run
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from greeting_service import COUNT_PORT, PORT, SAMPLE_PORT
-from objects import ours, pod, service
-from tenants import BLUE, NAMESPACE, TENANTS, address, run, try_call, wait_reached, wait_ready
-from waiting import wait_until
 
 from e2e.cluster.client import Client
+from tests.e2e.greeting_service import COUNT_PORT, PORT, SAMPLE_PORT
+from tests.e2e.objects import ours, pod, service
+from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, try_call, wait_reached, wait_ready
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -1,9 +1,10 @@
 """`helm uninstall` takes the values of the latest revision, which may not be those that the nodes ran."""
 
-import node_state
 import pytest
-from doc_commands import follow
-from waiting import wait_until, wait_until_gone
+
+from tests.e2e import node_state
+from tests.e2e.doc_commands import follow
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

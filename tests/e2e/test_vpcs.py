@@ -9,8 +9,10 @@ from functools import partial
 from typing import Final
 
 import pytest
-from objects import ours, pod, service
-from tenants import (
+
+from e2e.cluster.client import Client, Host
+from tests.e2e.objects import ours, pod, service
+from tests.e2e.tenants import (
     BLUE,
     CIDR,
     GREEN,
@@ -23,9 +25,7 @@ from tenants import (
     try_call,
     wait_ready,
 )
-from waiting import wait_until
-
-from e2e.cluster.client import Client, Host
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

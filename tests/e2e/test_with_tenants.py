@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import json
 
-import faults
-import images
 import pytest
-import shop_example
-from doc_commands import follow
-from objects import pod
-from waiting import wait_until
 
 from e2e.cluster.machine import Machine
+from tests.e2e import faults, images, shop_example
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -4,7 +4,8 @@ import itertools
 import json
 
 import pytest
-from waiting import wait_until
+
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -4,11 +4,12 @@ import json
 import subprocess
 from contextlib import ExitStack
 
-import caller_backends as backends
 import pytest
-from doc_commands import follow
-from objects import ours, pod
-from waiting import wait_until
+
+from tests.e2e import caller_backends as backends
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import ours, pod
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import node_state
 import pytest
-from doc_commands import follow
-from objects import ours, pod
-from waiting import wait_until_gone
 
 from e2e.cluster.client import Client
+from tests.e2e import node_state
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import ours, pod
+from tests.waiting import wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

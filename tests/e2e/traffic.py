@@ -13,11 +13,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-from measurements import measure
-from objects import Object, ours, pod, service
-from waiting import wait_until
-
 from e2e.cluster.client import Client
+from tests.e2e.objects import Object, ours, pod, service
+from tests.measurements import measure
+from tests.waiting import wait_until
 
 NAMESPACE: Final = "traffic"
 _BACKENDS: Final = {"red": "red-server", "gold": "ordinary-server"}

@@ -1,6 +1,6 @@
 """Run programs with requests, httpx, paho-mqtt and websockets.sync on the kernel and on a simulated host.
 
-    python tests/foreign/clients.py [NAME…]
+    python -m tests.foreign.clients [NAME…]
 
 Each returns what happened, with the second of each event. The kernel's times need a machine that is not busy.
 """

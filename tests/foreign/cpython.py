@@ -1,6 +1,6 @@
 """Run CPython's own asyncio tests (Debian: libpython3.11-testsuite) on the simulated network.
 
-python tests/foreign/cpython.py [-v] [--why] [MODULE…] [-k SUBSTRING]
+python -m tests.foreign.cpython [-v] [--why] [MODULE…] [-k SUBSTRING]
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ import sys
 import unittest
 import warnings
 
-from adapt import Exclusions, Tally, install_asyncio, run_suite
-
 from juneau.netstack.aio import Server
+from tests.foreign.adapt import Exclusions, Tally, install_asyncio, run_suite
 
 CONNECTING = (
     "test_streams",

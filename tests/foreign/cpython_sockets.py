@@ -1,6 +1,6 @@
 """Run CPython's tests of blocking sockets, selectors and servers on the simulated network.
 
-python tests/foreign/cpython_sockets.py [-v] [--why] [MODULE…] [-k SUBSTRING]
+python -m tests.foreign.cpython_sockets [-v] [--why] [MODULE…] [-k SUBSTRING]
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ import unittest
 import warnings
 from unittest import mock
 
-from adapt import Exclusions, Tally, run_suite
 from test import support
 from test.support import socket_helper
+
+from tests.foreign.adapt import Exclusions, Tally, run_suite
 
 DESCRIPTORS = 2048
 """test_above_fd_setsize opens as many sockets as the process may. It needs more than 1024."""

@@ -1,6 +1,6 @@
 """Run CPython's tests of threads, executors, queues and context variables on a simulated host.
 
-python tests/foreign/cpython_threads.py [-v] [--why] [MODULE…] [-k SUBSTRING]
+python -m tests.foreign.cpython_threads [-v] [--why] [MODULE…] [-k SUBSTRING]
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from collections.abc import Sequence
 from typing import Any
 from unittest import mock
 
-from adapt import Exclusions, Tally, flatten, run_suite
 from test import support
 from test.support import import_helper
+
+from tests.foreign.adapt import Exclusions, Tally, flatten, run_suite
 
 OWN_PROCESS = "runs its code in another process or interpreter, which has no simulated network"
 STARTS_PROCESS = re.compile(r"assert_python_|subprocess\.|run_in_subinterp|os\.fork|self\._?run_and_join")

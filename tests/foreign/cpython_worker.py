@@ -1,6 +1,6 @@
 """Run CPython's tests of subprocesses, temporary files, threads and sendfile in a lab's worker. Needs root.
 
-python tests/foreign/cpython_worker.py [--why] [MODULE…]
+python -m tests.foreign.cpython_worker [--why] [MODULE…]
 
 Each module also runs in an ordinary process, on asyncio's own loop. In both places it runs in a thread, as a
 service's blocking code does. A test counts as failed if it passes there, but not in the worker.
@@ -17,7 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from adapt import Exclusions, Tally, excluded
+from tests.foreign.adapt import Exclusions, Tally, excluded
 
 SUITE = Path(__file__).resolve().parent / "worker_suite.py"
 TIMEOUT_S = 900

@@ -1,6 +1,6 @@
 """Run the tests of other libraries, from their source packages, on the simulated network.
 
-    python tests/foreign/libraries.py [--why] [NAME…]
+    python -m tests.foreign.libraries [--why] [NAME…]
 
 pip downloads each package once, into $JUNEAU_CACHE (default: ~/.cache/juneau).
 """
@@ -16,8 +16,8 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from adapt import Tally
-from suites import SUITES, Suite
+from tests.foreign.adapt import Tally
+from tests.foreign.suites import SUITES, Suite
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("JUNEAU_CACHE", Path.home() / ".cache" / "juneau")) / "foreign"
@@ -53,7 +53,7 @@ def run(suite: Suite, extra: list[str]) -> Tally:
     with tempfile.NamedTemporaryFile(suffix=".json") as result:
         environment = {
             **os.environ,
-            "PYTHONPATH": os.pathsep.join((str(HERE), str(HERE.parent.parent), str(source.parent / "lib"))),
+            "PYTHONPATH": os.pathsep.join((str(source.parent / "lib"), str(HERE.parent))),
             "JUNEAU_FOREIGN_SUITE": suite.name,
             "JUNEAU_FOREIGN_RESULT": result.name,
         }
@@ -62,7 +62,7 @@ def run(suite: Suite, extra: list[str]) -> Tally:
             "-m",
             "pytest",
             "-p",
-            "pytest_adapter",
+            "foreign.pytest_adapter",
             "-p",
             "no:cacheprovider",
             "-q",

@@ -1,4 +1,4 @@
-"""A pytest plugin (-p pytest_adapter) that runs each test of a library's suite on its own simulated network.
+"""A pytest plugin that runs each test of a library's suite on its own simulated network.
 
 The environment variable JUNEAU_FOREIGN_SUITE names the suite in `suites`.
 """
@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-import suites
-from adapt import NETWORKS, Tally, excluded, install_asyncio
+from . import suites
+from .adapt import NETWORKS, Tally, excluded, install_asyncio
 
 SUITE = suites.SUITES[os.environ["JUNEAU_FOREIGN_SUITE"]]
 TALLY = Tally()

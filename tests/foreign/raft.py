@@ -1,4 +1,4 @@
-"""Plant a defect in PySyncObj, and let examples/raft find it: `python tests/foreign/raft.py`."""
+"""Plant a defect in PySyncObj, and let examples/raft find it: `python -m tests.foreign.raft`."""
 
 from __future__ import annotations
 

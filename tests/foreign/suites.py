@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from adapt import NETWORKS, Exclusions
+from .adapt import NETWORKS, Exclusions
 
 
 @dataclass

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import asyncpg
 import pytest
-from busy_process import busy_process
 from hypothesis import given, settings
 
 from juneau.testing.network import Crash, Delay, LookupFailure, Loss, Network, Schedule
+from tests.busy_process import busy_process
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(Path(__file__).parents[2] / "examples/booking")

@@ -1,7 +1,8 @@
 """Third-party clients behave on a simulated host as on the kernel; `clients.py` has the programs."""
 
 import pytest
-from clients import PROGRAMS, simulate
+
+from tests.foreign.clients import PROGRAMS, simulate
 
 HTTP = [("connection", 0), ("connection", 0), ("connection", 2), ("ReadTimeout", 2.5), ("ConnectTimeout", 4)]
 ON_THE_KERNEL = {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -15,9 +14,8 @@ pytestmark = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the tes
 def test_cpythons_asyncio_tests_pass_on_the_simulated_network(require):
     found = importlib.util.find_spec("test.test_asyncio")
     require("" if found else "no libpython3.11-testsuite (Debian)")
-    script = Path(__file__).parent / "cpython.py"
     done = subprocess.run(
-        [sys.executable, str(script), "--connecting"],
+        [sys.executable, "-m", "tests.foreign.cpython", "--connecting"],
         capture_output=True,
         text=True,
         timeout=280,

@@ -1,9 +1,9 @@
 """What the searches of examples/raft have found, as regression tests. `make foreign` repeats the searches."""
 
 import pytest
-from raft import Hasty, example
 
 from juneau.testing.network import Crash, Delay, Partition, Schedule
+from tests.foreign.raft import Hasty, example
 
 pytestmark = example.pytestmark
 

@@ -6,9 +6,9 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from self_signed import certificate
 
 from juneau.testing.network import Network
+from tests.self_signed import certificate
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""A pytest plugin (-p through_plugin) that runs the async code of a library's tests inside `through`.
+"""A pytest plugin that runs the async code of a library's tests inside `through`.
 
 Each event loop gets a stack whose link leads nowhere, so client and server meet on the stack's loopback.
 JUNEAU_THROUGH names the network: `kernel`, where the plugin only counts, `stack`, `lossy`, or
@@ -18,7 +18,6 @@ from contextvars import copy_context
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-import kernel_bridge
 import uvloop
 
 from juneau.netstack.aio import open_stack
@@ -26,6 +25,8 @@ from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND
 from juneau.sockets.scope import current
 from juneau.tunnel import Resolver, through
+
+from . import kernel_bridge
 
 NETWORK = os.environ["JUNEAU_THROUGH"]
 LOSS = 0.02

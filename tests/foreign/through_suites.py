@@ -1,6 +1,6 @@
 """Run the network tests of aiohttp, uvicorn, asyncssh, aioftp and anyio on the kernel, and inside `through`.
 
-    python tests/foreign/through_suites.py [--why] [-k EXPRESSION] [--on NETWORK] [NAME…]
+    python -m tests.foreign.through_suites [--why] [-k EXPRESSION] [--on NETWORK] [NAME…]
 
 Each run has a network namespace of its own, without a route out. pip downloads each package once, as for
 `libraries`. It fails if a test passes only on the kernel and has no reason below, or if the kernel has
@@ -19,9 +19,9 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from adapt import excluded
-from libraries import HERE, PATIENCE, fetch
-from suites import Suite
+from tests.foreign.adapt import excluded
+from tests.foreign.libraries import HERE, PATIENCE, fetch
+from tests.foreign.suites import Suite
 
 SET_UP = """
 ip link set lo up
@@ -139,10 +139,10 @@ def run(suite: ThroughSuite, network: str, extra: list[str]) -> Run:
         "-p",
         "no:cacheprovider",
     ]
-    plugins = ["-p", "through_plugin", "-p", "timeout", "--timeout=60", *suite.options]
+    plugins = ["-p", "foreign.through_plugin", "-p", "timeout", "--timeout=60", *suite.options]
     with tempfile.NamedTemporaryFile(suffix=".json") as result:
         environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join((str(source.parent / "lib"), str(HERE))),
+            "PYTHONPATH": os.pathsep.join((str(source.parent / "lib"), str(HERE.parent))),
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "JUNEAU_THROUGH": network,
             "JUNEAU_FOREIGN_RESULT": result.name,

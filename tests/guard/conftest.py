@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from guard_allocations import Allocations, build, missing_requirement
+
+from tests.guard.guard_allocations import Allocations, build, missing_requirement
 
 
 @pytest.fixture(scope="session")

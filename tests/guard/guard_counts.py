@@ -9,12 +9,11 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, NamedTuple
 
-from guard_allocations import Allocated, Allocations
-
 import juneau
 from bench.rig.rig import LOOPS, Rig
 from bench.rig.runs import Measurement, run
 from bench.rig.workloads import Workload
+from tests.guard.guard_allocations import Allocated, Allocations
 
 OURS: Final = str(Path(juneau.__file__).parent)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from guard_counts import Counts
+from tests.guard.guard_counts import Counts
 
 KEPT: Final = 0.5
 """Limit for blocks that a unit leaves allocated: free lists grow. A leaked object per packet would be 1."""

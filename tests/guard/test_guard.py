@@ -1,6 +1,6 @@
 """Limits for the cost of a GSO packet or a small packet: counts instead of times, the same on any machine.
 
-`python tests/guard/test_guard.py` measures again and prints the table MEASURED of `guard_limits.py`. Lower
+`python -m tests.guard.test_guard` measures again and prints the table MEASURED of `guard_limits.py`. Lower
 its values if a change makes something cheaper. Raise a value only with a reason in the commit message.
 """
 
@@ -12,12 +12,12 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from guard_allocations import Allocations, build, missing_requirement
-from guard_counts import measure
-from guard_limits import exceeded
 
 from bench.rig.rig import LOOPS
 from bench.rig.workloads import WORKLOADS
+from tests.guard.guard_allocations import Allocations, build, missing_requirement
+from tests.guard.guard_counts import measure
+from tests.guard.guard_limits import exceeded
 
 
 @pytest.mark.parametrize("loop", LOOPS)

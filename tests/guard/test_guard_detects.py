@@ -8,9 +8,6 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 import pytest
-from guard_allocations import Allocations
-from guard_counts import measure
-from guard_limits import exceeded
 
 from bench.rig.workloads import WORKLOADS
 from juneau.netstack.aio.io_scheduler import Scheduler
@@ -18,6 +15,9 @@ from juneau.netstack.types import TxPacket
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender
 from juneau.services.framework import foreign_service_id
+from tests.guard.guard_allocations import Allocations
+from tests.guard.guard_counts import measure
+from tests.guard.guard_limits import exceeded
 
 Patch: TypeAlias = Callable[[pytest.MonkeyPatch], None]
 """Makes juneau waste something."""

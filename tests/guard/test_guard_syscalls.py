@@ -9,7 +9,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -20,8 +19,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from labcli import LabCli, pod
+from tests.lab.labcli import LabCli, pod
 
 pytestmark = pytest.mark.root
 
@@ -116,7 +114,7 @@ class TracedLab:
 
     def __init__(self, folder: Path, service: str) -> None:
         self.lab = LabCli(folder)
-        self.lab.env |= {"PYTHONPATH": f"{HERE}:{HERE.parents[1]}", "JUNEAU_BUSY_POLL_US": "0"}
+        self.lab.env |= {"PYTHONPATH": str(HERE.parents[1]), "JUNEAU_BUSY_POLL_US": "0"}
         self.lab.env["JUNEAU_SLOW_SEND_US"] = "999999999"  # strace makes every call slow
         self.lab.up(MANIFESTS + pod("client", "v"), "--service", service)
         self.pid = self.lab.json("lab", "status")["workers"][0]["pid"]
@@ -173,7 +171,7 @@ def test_system_calls_are_within_the_limits(lab: TracedLab, what: str) -> None:
 
 def test_wasted_system_calls_are_detected(tmp_path: Path) -> None:
     """The lab reads and sends every batch twice, and makes two more system calls, one of them a wait."""
-    wasteful = TracedLab(tmp_path, "guard_wasteful:Handlers")
+    wasteful = TracedLab(tmp_path, "tests.guard.guard_wasteful:Handlers")
     try:
         found = exceeded("echo", wasteful.calls("echo", 200)[0], 200)
     finally:

@@ -6,10 +6,9 @@ import signal
 import subprocess
 from pathlib import Path
 
-from labcli import LabCli
-from waiting import wait_until
-
 from juneau.netstack.wire import pcapng
+from tests.lab.labcli import LabCli
+from tests.waiting import wait_until
 
 
 def start(shared: LabCli, file: Path, *options: str) -> subprocess.Popen[str]:

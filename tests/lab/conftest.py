@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import LabCli
+
+from tests.lab.labcli import LabCli
 
 
 @pytest.fixture

@@ -24,10 +24,6 @@ from select import select
 from threading import Thread
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labcli import LabCli
-from manifest_text import ours
-from waiting import wait_until
-
 from juneau.control import manifest_reader
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import Manifest
@@ -39,6 +35,9 @@ from juneau.lab.state import find_pod
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe import client
 from juneau.services.load import own_services
+from tests.lab.labcli import LabCli
+from tests.manifest_text import ours
+from tests.waiting import wait_until
 
 T = TypeVar("T")
 

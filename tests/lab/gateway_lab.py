@@ -13,16 +13,15 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
-from isolated_host import isolated_host
-from labcli import TWO_VPCS, pod
-from manifest_text import ours
-from waiting import wait_until
-
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.manifest_text import ours
+from tests.waiting import wait_until
 
 WAIT_TIMEOUT_S = 60
 NODE, ROUTER = str(NODE_ADDRESS), "203.0.113.254"

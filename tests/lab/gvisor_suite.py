@@ -8,15 +8,15 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from gateway_lab import NARROW, PUBLIC, routes, world_with
-from gvisor_pod import PORT
-from labcli import NO_DNS_CACHE, TIMEOUT_S, pod
-from manifest_text import ours
-from waiting import wait_until
 
 from bench.peers.nameserver import node_nameserver
 from e2e.cluster.client import made_by
 from juneau.lab.network import namespaces
+from tests.lab.gateway_lab import NARROW, PUBLIC, routes, world_with
+from tests.lab.gvisor_pod import PORT
+from tests.lab.labcli import NO_DNS_CACHE, TIMEOUT_S, pod
+from tests.manifest_text import ours
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -11,11 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from labcli import LabCli
-
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
 from juneau.node.sync import ingress_guard
+from tests.lab.labcli import LabCli
 
 T = TypeVar("T")
 

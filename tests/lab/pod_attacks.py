@@ -15,7 +15,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from worker_clients import DNS, QUERY
+from tests.lab.worker_clients import DNS, QUERY
 
 POD, TARGET, LIMITED = "10.80.0.10", "10.80.0.3", "10.80.0.4"
 SO_ATTACH_FILTER, SO_RCVBUFFORCE, UDP_SEGMENT, ETH_P_IP = 26, 33, 103, 0x0800

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from labcli import LabCli
+from tests.lab.labcli import LabCli
 
 ADDRESS = "10.80.0.10"
 SERVE = """

@@ -12,12 +12,11 @@ import zlib
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import proxy_peers
-from isolated_host import isolated_host
-from labcli import pod
-from manifest_text import subnet, vpc
-
 from juneau.lab.network import namespaces
+from tests.lab import proxy_peers
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import pod
+from tests.manifest_text import subnet, vpc
 
 HERE = Path(__file__).parent
 DNS, ECHO, WEB = "10.80.0.2:53", "10.80.0.21:7200", "93.184.216.34"

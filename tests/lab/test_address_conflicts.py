@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
 
 pytestmark = pytest.mark.root
 

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import shop_chart
-from labcli import LabCli
-from waiting import WAIT_TIMEOUT_S, wait_until
-from workload_text import manifest, pod_spec, workload
+
+from tests import shop_chart
+from tests.lab.labcli import LabCli
+from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.workload_text import manifest, pod_spec, workload
 
 pytestmark = pytest.mark.root
 

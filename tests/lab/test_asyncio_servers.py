@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until, wait_until_gone
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -9,24 +9,6 @@ from ipaddress import IPv4Address
 from typing import NamedTuple
 
 import pytest
-from endpoint_lab import EndpointLab, endpoint
-from manifest_text import ours, subnet, vpc
-from measurements import measure_seconds
-from routes_lab import (
-    BASE,
-    CIDRS,
-    CONSUME,
-    OWNERS,
-    POOL,
-    RAW,
-    RAW_TARGET,
-    SHARED,
-    attached,
-    pod,
-    routes,
-    service,
-)
-from waiting import wait_until
 
 from juneau.control.api.resources import (
     Pod,
@@ -42,6 +24,24 @@ from juneau.control.api.resources import (
 from juneau.node.observe import client
 from juneau.packetplane.bpf.abi import ENDPOINT_MAP, EndpointKey
 from juneau.packetplane.maps import pinned_map_readers
+from tests.lab.endpoint_lab import EndpointLab, endpoint
+from tests.lab.routes_lab import (
+    BASE,
+    CIDRS,
+    CONSUME,
+    OWNERS,
+    POOL,
+    RAW,
+    RAW_TARGET,
+    SHARED,
+    attached,
+    pod,
+    routes,
+    service,
+)
+from tests.manifest_text import ours, subnet, vpc
+from tests.measurements import measure_seconds
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

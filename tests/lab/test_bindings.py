@@ -10,8 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, pod
-from waiting import until
 
 from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
@@ -21,6 +19,8 @@ from juneau.netstack.aio import AsyncStack
 from juneau.node.linux import exec_in_pod
 from juneau.services.framework import VirtualService
 from juneau.services.load import load_services
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 

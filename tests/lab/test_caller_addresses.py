@@ -7,9 +7,10 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import pytest
-from labcli import TIMEOUT_S, LabCli
-from manifest_text import namespace
-from waiting import wait_until
+
+from tests.lab.labcli import TIMEOUT_S, LabCli
+from tests.manifest_text import namespace
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from capture_process import finish, packets, start
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until, wait_until_gone
 
 from juneau.netstack.wire import pcapng
 from juneau.node.observe.client import get
+from tests.lab.capture_process import finish, packets, start
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

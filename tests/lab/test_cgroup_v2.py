@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until, wait_until_gone
-from workers_lab import SERVICES, begin, run
 
 from e2e.cluster import cgroups, cleanup
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.lab.workers_lab import SERVICES, begin, run
+from tests.waiting import wait_until, wait_until_gone
 
 ROOT, CHECKOUT = Path("/sys/fs/cgroup"), Path(__file__).parents[2]
 pytestmark = [

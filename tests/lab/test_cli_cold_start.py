@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
 
 pytestmark = pytest.mark.root
 

@@ -7,15 +7,15 @@ import dns.message
 import dns.query
 import pytest
 import yaml
-from cluster_policies import egress, manifest
-from doc_blocks import block
-from gateway_lab import CLIENT, NARROW, PUBLIC, egress_manifests, world_with
-from labcli import pod
-from manifest_text import ours, subnet, vpc
-from waiting import wait_until
 
 from bench.peers.nameserver import node_nameserver
 from juneau.node.observe import client
+from tests.cluster_policies import egress, manifest
+from tests.doc_blocks import block
+from tests.lab.gateway_lab import CLIENT, NARROW, PUBLIC, egress_manifests, world_with
+from tests.lab.labcli import pod
+from tests.manifest_text import ours, subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import until, wait_until
 
 from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.node.observe.client import capture
 from juneau.services.load import load_services
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.root
 

@@ -14,10 +14,6 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
-from endpoint_lab import BACKEND_PORT, TIMEOUT_S, EndpointLab, pod, received, service
-from gateway_lab import PUBLIC, gateway, routes
-from manifest_text import subnet, vpc
-from waiting import wait_until, wait_until_gone
 
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.lab.network import namespaces
@@ -30,6 +26,10 @@ from juneau.packetplane.bpf.maps import _MAP_UPDATE_ELEM
 from juneau.packetplane.flows import expired_flow_gc
 from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.maps.packet_dry_run import TracePacket
+from tests.lab.endpoint_lab import BACKEND_PORT, TIMEOUT_S, EndpointLab, pod, received, service
+from tests.lab.gateway_lab import PUBLIC, gateway, routes
+from tests.manifest_text import subnet, vpc
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from labcli import LabCli
+
+from tests.lab.labcli import LabCli
 
 pytestmark = pytest.mark.root
 

@@ -1,12 +1,12 @@
 """From denied packets to the Events that a tenant reads."""
 
 import pytest
-from endpoint_lab import EndpointLab, pod
-from manifest_text import subnet, vpc
-from waiting import wait_until
 
 from juneau.node.flow_log import collector
 from juneau.node.process.denial_events import DenialEvents
+from tests.lab.endpoint_lab import EndpointLab, pod
+from tests.manifest_text import subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -12,15 +12,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from labcli import LabCli, pod
-from manifest_text import ours, service, subnet, vpc
-from measurements import effort, measure
-from waiting import wait_until
 
 from juneau.control import manifest_reader
 from juneau.control.apply import apply
 from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
+from tests.lab.labcli import LabCli, pod
+from tests.manifest_text import ours, service, subnet, vpc
+from tests.measurements import effort, measure
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

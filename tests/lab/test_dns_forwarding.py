@@ -6,11 +6,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from dns_lab import dig, is_cached
-from isolated_host import isolated_host
-from labcli import TWO_VPCS, pod, resident
-from measurements import effort, measure
-from waiting import wait_until
 
 from bench import load
 from bench.model import SERVER_CPU, Settings
@@ -18,6 +13,11 @@ from bench.netns import within
 from bench.peers.process import installed, serving
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
+from tests.lab.dns_lab import dig, is_cached
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import TWO_VPCS, pod, resident
+from tests.measurements import effort, measure
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

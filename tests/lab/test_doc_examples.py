@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from labcli import TIMEOUT_S, LabCli
+
+from tests.lab.labcli import TIMEOUT_S, LabCli
 
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)

@@ -8,9 +8,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from doc_blocks import ROOT
-from labcli import TWO_VPCS, pod
-from waiting import wait_until
+
+from tests.doc_blocks import ROOT
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.interpreted]
 

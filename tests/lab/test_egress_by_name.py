@@ -13,9 +13,6 @@ from contextlib import closing, contextmanager
 import dns.message
 import dns.query
 import pytest
-from gateway_lab import LISTED, METADATA, NODE, PUBLIC, UNLISTED, world_with
-from manifest_text import ours
-from waiting import wait_until
 
 from bench.peers.nameserver import node_nameserver
 from juneau.base.interruptible_work import finish
@@ -23,6 +20,9 @@ from juneau.node.observe import client
 from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.bpf.maps import BpfMap, possible_cpus
 from juneau.packetplane.maps.name_grants import NameGrantMaps
+from tests.lab.gateway_lab import LISTED, METADATA, NODE, PUBLIC, UNLISTED, world_with
+from tests.manifest_text import ours
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -11,11 +11,11 @@ from random import Random
 from threading import Thread
 
 import pytest
-from endpoint_lab import EndpointLab, endpoint, pod, service
-from manifest_text import subnet, vpc
 
 from juneau.control.api.resources import ServiceNATAttachment
 from juneau.packetplane.types import HOST_NAT_SOURCE
+from tests.lab.endpoint_lab import EndpointLab, endpoint, pod, service
+from tests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

@@ -11,12 +11,12 @@ from select import select
 from socket import socket
 
 import pytest
-from endpoint_lab import Connection, EndpointLab, endpoint, pod, received, service
-from manifest_text import subnet, vpc
-from measurements import measure_seconds
-from waiting import wait_until
 
 from juneau.control.api.resources import Pod, VpcEndpoint
+from tests.lab.endpoint_lab import Connection, EndpointLab, endpoint, pod, received, service
+from tests.manifest_text import subnet, vpc
+from tests.measurements import measure_seconds
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from endpoint_lab import Connection, EndpointLab, endpoint, pod, service
-from manifest_text import subnet, vpc
-from scraped_metrics import scrape
-from waiting import wait_until
+
+from tests.lab.endpoint_lab import Connection, EndpointLab, endpoint, pod, service
+from tests.manifest_text import subnet, vpc
+from tests.scraped_metrics import scrape
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

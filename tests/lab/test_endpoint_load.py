@@ -14,17 +14,17 @@ from random import Random
 from socket import SHUT_WR, socket
 from subprocess import PIPE, Popen
 
-import endpoint_clients
 import pytest
-from endpoint_clients import Failure, Report
-from endpoint_lab import BACKEND_PORT, EndpointLab, endpoint, pod, service
-from manifest_text import subnet, vpc
-from measurements import effort, measure
 from pyroute2 import IPRoute
 
 from juneau.control.api.resources import EndpointSlice, ObjectMeta
 from juneau.control.api.resources.core import Endpoint, EndpointPort
 from juneau.control.apply import apply
+from tests.lab import endpoint_clients
+from tests.lab.endpoint_clients import Failure, Report
+from tests.lab.endpoint_lab import BACKEND_PORT, EndpointLab, endpoint, pod, service
+from tests.manifest_text import subnet, vpc
+from tests.measurements import effort, measure
 
 pytestmark = pytest.mark.root
 

@@ -1,11 +1,11 @@
 """Extra CIDRs of the cluster network, with real packets. gateway_lab.py shows the topology."""
 
 import pytest
-from gateway_lab import LISTED, MANIFESTS, NODE, UNLISTED, gateway, world_with
-from manifest_text import vpc
-from waiting import wait_until
 
 from juneau.node.observe import client
+from tests.lab.gateway_lab import LISTED, MANIFESTS, NODE, UNLISTED, gateway, world_with
+from tests.manifest_text import vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

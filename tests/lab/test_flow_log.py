@@ -10,13 +10,13 @@ from contextlib import ExitStack
 import dns.message
 import dns.rrset
 import pytest
-from gateway_lab import CLIENT, PUBLIC, UNLISTED, egress_manifests, world_with
-from labcli import pod
-from manifest_text import ours
-from waiting import wait_until
 
 from juneau.base import log_levels
 from juneau.model.flow_reports import MAX_RECORDS
+from tests.lab.gateway_lab import CLIENT, PUBLIC, UNLISTED, egress_manifests, world_with
+from tests.lab.labcli import pod
+from tests.manifest_text import ours
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

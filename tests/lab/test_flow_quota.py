@@ -8,12 +8,12 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from endpoint_lab import EndpointLab, pod, service
-from manifest_text import subnet, vpc
 
 from juneau.control.api.resources import Service, Vpc
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
+from tests.lab.endpoint_lab import EndpointLab, pod, service
+from tests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

@@ -9,9 +9,10 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 import yaml
-from doc_blocks import ROOT, block
-from labcli import LabCli
-from waiting import wait_until
+
+from tests.doc_blocks import ROOT, block
+from tests.lab.labcli import LabCli
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

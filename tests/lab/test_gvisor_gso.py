@@ -7,12 +7,12 @@ import struct
 
 import dns.message
 import pytest
-from gateway_lab import WAIT_TIMEOUT_S, GatewayLab
-from isolated_host import isolated_host
-from labcli import NO_DNS_CACHE, TWO_VPCS, pod
-from waiting import wait_until
 
 from juneau.netstack.wire.checksum import checksum
+from tests.lab.gateway_lab import WAIT_TIMEOUT_S, GatewayLab
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, pod
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

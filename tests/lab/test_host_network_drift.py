@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli
-from manifest_text import pod, subnet
-from measurements import measure_seconds
-from probe_lab import ADDRESS, SERVE, SLEEP, call
-from waiting import wait_until
 
 from juneau.node.workers.daemon import egress_rules
+from tests.lab.labcli import TWO_VPCS, LabCli
+from tests.lab.probe_lab import ADDRESS, SERVE, SLEEP, call
+from tests.manifest_text import pod, subnet
+from tests.measurements import measure_seconds
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -7,17 +7,17 @@ import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 
-import faulty_dns_upstream
 import pytest
-from capture_process import finish, packets, start
-from dns_lab import NAME, compiled, dig, is_cached, passed
-from labcli import LabCli, pod, read_if_there
-from manifest_text import subnet, vpc
-from scraped_metrics import scrape, total
-from waiting import wait_until
 
 from juneau.lab.state import find
 from juneau.packetplane.bpf import abi
+from tests.lab import faulty_dns_upstream
+from tests.lab.capture_process import finish, packets, start
+from tests.lab.dns_lab import NAME, compiled, dig, is_cached, passed
+from tests.lab.labcli import LabCli, pod, read_if_there
+from tests.manifest_text import subnet, vpc
+from tests.scraped_metrics import scrape, total
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 
-import node_view as node_cluster
 import pytest
-from manifest_text import pod, service, subnet, vpc
 
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
@@ -22,6 +20,8 @@ from juneau.control.store.interface import Refused
 from juneau.lab.control_plane import keep_running
 from juneau.lab.kube.pod_service_emulation import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
 from juneau.lab.manifest_validation import check, installation
+from tests import node_view as node_cluster
+from tests.manifest_text import pod, service, subnet, vpc
 
 
 class Objects:

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until
 
 from juneau.lab.network import namespaces
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from labcli import JUNEAU, TIMEOUT_S, TWO_VPCS, LabCli, pod
-from waiting import wait_until
+
+from tests.lab.labcli import JUNEAU, TIMEOUT_S, TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

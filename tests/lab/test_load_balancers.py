@@ -13,9 +13,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
-from manifest_text import ours, subnet, vpc
-from waiting import wait_until
 
 from juneau.control.api.resources import EndpointSlice, NetworkPolicy, Pod, Service, Subnet
 from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
@@ -23,6 +20,9 @@ from juneau.lab.kube.pod_service_emulation import NODE
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.features.health_check_ports import VPC_CONNECTIONS
 from juneau.node.observe import client
+from tests.lab.endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
+from tests.manifest_text import ours, subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

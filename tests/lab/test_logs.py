@@ -8,11 +8,11 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until
 
 from juneau.base import log_levels
 from juneau.lab.log_reader import LogFile, of_worker, since, workers
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until
 
 TRACE = b"Traceback (most recent call last):\n  File x\n\nRuntimeError: on purpose\n"
 LOG = (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from labcli import LabCli, pod
+
+from tests.lab.labcli import LabCli, pod
 
 pytestmark = pytest.mark.root
 

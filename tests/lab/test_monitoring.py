@@ -13,13 +13,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from browser import Browser, status_page
-from labcli import LabCli
-from manifest_text import endpoint, pod, service, subnet, vpc
-from scraped_metrics import scrape, total
-from waiting import wait_until
 
 from juneau import __version__
+from tests.lab.browser import Browser, status_page
+from tests.lab.labcli import LabCli
+from tests.manifest_text import endpoint, pod, service, subnet, vpc
+from tests.scraped_metrics import scrape, total
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

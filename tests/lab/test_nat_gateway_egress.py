@@ -9,7 +9,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from gateway_lab import (
+
+from juneau.node.linux.host_link import GATEWAY_SOURCE
+from juneau.node.observe import client
+from tests.lab.gateway_lab import (
     CLIENT,
     LISTED,
     MANIFESTS,
@@ -26,14 +29,11 @@ from gateway_lab import (
     routes,
     world_with,
 )
-from labcli import pod
-from manifest_text import vpc
-from measurements import measure_seconds
-from scraped_metrics import scrape, total
-from waiting import wait_until
-
-from juneau.node.linux.host_link import GATEWAY_SOURCE
-from juneau.node.observe import client
+from tests.lab.labcli import pod
+from tests.manifest_text import vpc
+from tests.measurements import measure_seconds
+from tests.scraped_metrics import scrape, total
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

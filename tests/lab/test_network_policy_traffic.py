@@ -7,12 +7,12 @@ from select import select
 
 import pytest
 import yaml
-from endpoint_lab import TIMEOUT_S, EndpointLab, pod, service
-from manifest_text import subnet, vpc
-from scraped_metrics import scrape, total
 
 from juneau.control.api.resources import NetworkPolicy, Pod, Service
 from juneau.node.observe import client
+from tests.lab.endpoint_lab import TIMEOUT_S, EndpointLab, pod, service
+from tests.manifest_text import subnet, vpc
+from tests.scraped_metrics import scrape, total
 
 pytestmark = pytest.mark.root
 

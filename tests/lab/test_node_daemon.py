@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from isolated_host import isolated_host
-from labcli import LabCli, pod, read_if_there
-from manifest_text import ours, subnet, vpc
-from waiting import wait_until
 
 from juneau.lab.network import namespaces
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import LabCli, pod, read_if_there
+from tests.manifest_text import ours, subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

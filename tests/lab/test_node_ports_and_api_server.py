@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
-from endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
-from manifest_text import ours, subnet, vpc
-from scraped_metrics import scrape, total
-from waiting import wait_until
 
 from juneau.control.api.resources import NetworkPolicy, Pod, Service
 from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.observe import client
+from tests.lab.endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
+from tests.manifest_text import ours, subnet, vpc
+from tests.scraped_metrics import scrape, total
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -16,14 +16,14 @@ from statistics import quantiles
 from subprocess import PIPE
 
 import pytest
-from isolated_host import isolated_host
-from labcli import NO_DNS_CACHE
-from large_objects import WORST, Place
-from manifest_text import ours, pod, service, subnet, vpc
-from measurements import effort, measure
-from waiting import wait_until
 
 from juneau.node.observe import client
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import NO_DNS_CACHE
+from tests.large_objects import WORST, Place
+from tests.manifest_text import ours, pod, service, subnet, vpc
+from tests.measurements import effort, measure
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.measures]
 

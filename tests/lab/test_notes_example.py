@@ -14,13 +14,13 @@ from datetime import UTC, datetime
 
 import pytest
 import redis
-from doc_blocks import ROOT
-from isolated_host import isolated_host
-from labcli import TWO_VPCS, pod
-from waiting import wait_until
 
 from juneau.services import load_service
 from juneau.testing.services import ServiceNetwork
+from tests.doc_blocks import ROOT
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "notes"
 SERVICE = f"{EXAMPLE}/notes.py:Notes"

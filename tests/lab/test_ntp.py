@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from labcli import JUNEAU, LabCli
-from manifest_text import pod, subnet, vpc
-from measurements import measure
-from waiting import wait_until
 
 from juneau.node.observe.client import get
+from tests.lab.labcli import JUNEAU, LabCli
+from tests.manifest_text import pod, subnet, vpc
+from tests.measurements import measure
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -13,7 +13,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from labcli import LabCli
+
+from tests.lab.labcli import LabCli
 
 pytestmark = pytest.mark.root
 

@@ -8,11 +8,12 @@ import tempfile
 from contextlib import ExitStack
 
 import pytest
-from doc_blocks import ROOT
-from isolated_host import isolated_host
-from labcli import pod
-from manifest_text import subnet, vpc
-from waiting import wait_until
+
+from tests.doc_blocks import ROOT
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import pod
+from tests.manifest_text import subnet, vpc
+from tests.waiting import wait_until
 
 EXAMPLE = ROOT / "examples/orders/orders.py"
 VPCS = [f"v{number:02}" for number in range(100)]

@@ -7,12 +7,12 @@ import socket
 from contextlib import contextmanager
 
 import pytest
-from isolated_host import isolated_host
-from labcli import TWO_VPCS, pod
-from other_bpf_programs import displace
-from waiting import wait_until
 
 from juneau.node.sync import ingress_guard
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.other_bpf_programs import displace
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -8,11 +8,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli
-from waiting import wait_until
 
 from juneau.linux import mounts, namespaces
 from juneau.node.linux.netns import in_new_thread
+from tests.lab.labcli import TWO_VPCS, LabCli
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -3,9 +3,10 @@
 import shutil
 
 import pytest
-from browser import Browser, status_page
-from labcli import TWO_VPCS, pod
-from waiting import wait_until
+
+from tests.lab.browser import Browser, status_page
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

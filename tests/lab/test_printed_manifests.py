@@ -3,11 +3,12 @@
 import json
 from pathlib import Path
 
-import egress_attempts as attempts
 import pytest
-from isolated_host import isolated_host
-from labcli import JUNEAU
-from stand_in_internet import stand_ins
+
+from tests import egress_attempts as attempts
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import JUNEAU
+from tests.stand_in_internet import stand_ins
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli
-from manifest_text import pod
-from probe_lab import ADDRESS, CALL, SERVE, SLEEP, call
-from waiting import wait_until
+
+from tests.lab.labcli import TWO_VPCS, LabCli
+from tests.lab.probe_lab import ADDRESS, CALL, SERVE, SLEEP, call
+from tests.manifest_text import pod
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

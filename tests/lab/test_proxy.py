@@ -17,17 +17,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import proxy_peers
 import pytest
 import yaml
-from doc_blocks import block
-from labcli import JUNEAU, NO_DNS_CACHE, LabCli, resident
-from manifest_text import ours, pod, subnet, vpc
-from measurements import effort, measure
-from waiting import wait_until
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
+from tests.doc_blocks import block
+from tests.lab import proxy_peers
+from tests.lab.labcli import JUNEAU, NO_DNS_CACHE, LabCli, resident
+from tests.manifest_text import ours, pod, subnet, vpc
+from tests.measurements import effort, measure
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -16,15 +16,15 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
-from isolated_host import IsolatedHost, isolated_host
-from labcli import pod
-from manifest_text import subnet, vpc
 
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.netstack.limits import MIB, Limits
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
+from tests.lab.isolated_host import IsolatedHost, isolated_host
+from tests.lab.labcli import pod
+from tests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

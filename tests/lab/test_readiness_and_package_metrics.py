@@ -7,10 +7,11 @@ import subprocess
 import sys
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
 from prometheus_client.parser import text_string_to_metric_families
-from scraped_metrics import scrape, total
-from waiting import wait_until
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.scraped_metrics import scrape, total
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -12,13 +12,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import faulty_dns_upstream
 import pytest
-from dns_lab import HERE, compiled
-from faulty_dns_upstream import FORGED, GOOD, MANY
-from labcli import LabCli
-from manifest_text import service, subnet, vpc
-from measurements import measure
+
+from tests.lab import faulty_dns_upstream
+from tests.lab.dns_lab import HERE, compiled
+from tests.lab.faulty_dns_upstream import FORGED, GOOD, MANY
+from tests.lab.labcli import LabCli
+from tests.manifest_text import service, subnet, vpc
+from tests.measurements import measure
 
 pytestmark = pytest.mark.root
 

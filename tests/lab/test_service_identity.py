@@ -16,14 +16,14 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from gateway_lab import egress_manifests
-from labcli import TWO_VPCS, LabCli
-from manifest_text import namespace, subnet, vpc
-from waiting import wait_until, wait_until_gone
 
 from juneau.control.api.resources import Pod, Vpc
 from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
+from tests.lab.gateway_lab import egress_manifests
+from tests.lab.labcli import TWO_VPCS, LabCli
+from tests.manifest_text import namespace, subnet, vpc
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
 
 from juneau.lab.service_process_assignment import share
 from juneau.services import VirtualService
 from juneau.services.load import NODE_DAEMON, ServicePackage, ServiceReference, placed
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
 
 SERVICE = """
 from juneau.services import VirtualService

@@ -5,12 +5,13 @@ import signal
 import sys
 
 import pytest
-from daemon_containers import SERVING, Container, Node
-from isolated_host import isolated_host
-from labcli import TWO_VPCS, pod
-from manifest_text import subnet, vpc
-from services_lab import no_query_lost
-from waiting import wait_until
+
+from tests.lab.daemon_containers import SERVING, Container, Node
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.lab.services_lab import no_query_lost
+from tests.manifest_text import subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

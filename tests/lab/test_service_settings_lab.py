@@ -12,11 +12,12 @@ from threading import Thread
 import dns.message
 import dns.rrset
 import pytest
-from isolated_host import IsolatedHost, isolated_host
-from labcli import TWO_VPCS, LabCli, pod
-from manifest_text import subnet, vpc
-from measurements import measure_seconds
-from waiting import wait_until
+
+from tests.lab.isolated_host import IsolatedHost, isolated_host
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.manifest_text import subnet, vpc
+from tests.measurements import measure_seconds
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

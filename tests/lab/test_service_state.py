@@ -7,8 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from waiting import wait_until
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

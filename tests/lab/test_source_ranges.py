@@ -6,15 +6,15 @@ import json
 from ipaddress import IPv4Address
 
 import pytest
-from endpoint_lab import EndpointLab, pod, received
-from manifest_text import subnet, vpc
-from waiting import wait_until
 
 from juneau.control.api.resources import Pod, Service
 from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
+from tests.lab.endpoint_lab import EndpointLab, pod, received
+from tests.manifest_text import subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

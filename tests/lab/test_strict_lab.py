@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from manifest_text import service, vpc
-from waiting import wait_until
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.manifest_text import service, vpc
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

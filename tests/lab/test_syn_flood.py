@@ -19,13 +19,13 @@ from statistics import quantiles
 from typing import NamedTuple
 
 import pytest
-from isolated_host import IsolatedHost, isolated_host
-from labcli import TWO_VPCS, LabCli, pod, resident
-from measurements import effort, measure
-from waiting import WAIT_TIMEOUT_S, wait_until
 
 from juneau.netstack.limits import MIB, Limits
 from juneau.netstack.tcp.settings import TcpSettings
+from tests.lab.isolated_host import IsolatedHost, isolated_host
+from tests.lab.labcli import TWO_VPCS, LabCli, pod, resident
+from tests.measurements import effort, measure
+from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

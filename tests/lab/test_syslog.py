@@ -18,14 +18,14 @@ from pathlib import Path
 
 import pytest
 import yaml
-from doc_blocks import block
-from labcli import JUNEAU, NO_DNS_CACHE, LabCli
-from manifest_text import pod, subnet, vpc
-from measurements import measure
-from self_signed import certificate
-from waiting import wait_until
 
 from juneau.node.observe.client import get
+from tests.doc_blocks import block
+from tests.lab.labcli import JUNEAU, NO_DNS_CACHE, LabCli
+from tests.manifest_text import pod, subnet, vpc
+from tests.measurements import measure
+from tests.self_signed import certificate
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
+
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
 
 pytestmark = pytest.mark.root
 

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
-from scraped_metrics import scrape
-from waiting import wait_until, wait_until_gone
+
+from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
+from tests.scraped_metrics import scrape
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -7,11 +7,6 @@ import socket
 from pathlib import Path
 
 import pytest
-from gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
-from isolated_host import isolated_host
-from labcli import read_if_there
-from refusing_nft import refuse
-from waiting import until, wait_until
 
 from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
@@ -19,6 +14,11 @@ from juneau.lab.network import namespaces, slirp_egress
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, find_pod
 from juneau.node.linux.netns import run_inside
+from tests.lab.gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import read_if_there
+from tests.refusing_nft import refuse
+from tests.waiting import until, wait_until
 
 
 @pytest.mark.parametrize("is_open", [False, True])

@@ -15,8 +15,6 @@ from socket import IPPROTO_SCTP, SO_ERROR, SOCK_RAW, SOL_SOCKET, socket
 from typing import NamedTuple, TypeAlias
 
 import pytest
-from endpoint_lab import EndpointLab, endpoint, pod, service
-from manifest_text import ours, subnet, vpc
 
 from juneau.control.api.resources import (
     AllocationClaim,
@@ -29,6 +27,8 @@ from juneau.control.api.resources import (
     VpcEndpoint,
 )
 from juneau.control.ipam_audit import audit
+from tests.lab.endpoint_lab import EndpointLab, endpoint, pod, service
+from tests.manifest_text import ours, subnet, vpc
 
 pytestmark = pytest.mark.root
 

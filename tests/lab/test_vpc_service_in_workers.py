@@ -1,7 +1,8 @@
 """A `VpcService` in a lab: its objects in several workers, and its link-local address."""
 
 import pytest
-from labcli import TWO_VPCS, pod
+
+from tests.lab.labcli import TWO_VPCS, pod
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -3,10 +3,11 @@
 import sys
 
 import pytest
-from dns_lab import dig, is_cached
-from labcli import LabCli, pod
-from manifest_text import ours, service, subnet, vpc
-from waiting import wait_until
+
+from tests.lab.dns_lab import dig, is_cached
+from tests.lab.labcli import LabCli, pod
+from tests.manifest_text import ours, service, subnet, vpc
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

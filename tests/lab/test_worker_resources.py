@@ -1,9 +1,10 @@
 """A worker runs ordinary programs, with the memory, disk and variables that its package is given."""
 
 import pytest
-from labcli import TWO_VPCS, LabCli
-from waiting import wait_until
-from workers_lab import PODS, SERVICES, begin, run
+
+from tests.lab.labcli import TWO_VPCS, LabCli
+from tests.lab.workers_lab import PODS, SERVICES, begin, run
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -18,15 +18,27 @@ from textwrap import indent
 from typing import Any, Final
 
 import pytest
-from isolated_host import isolated_host
-from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
-from measurements import effort, measure
-from ports import reserved_port
-from waiting import wait_until
-from workers_lab import _HERE, CLIENTS, MAPS, PODS, SEND, SERVICES, TAP, begin, others_answer, run, worker
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
+from tests.lab.isolated_host import isolated_host
+from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
+from tests.lab.workers_lab import (
+    _HERE,
+    CLIENTS,
+    MAPS,
+    PODS,
+    SEND,
+    SERVICES,
+    TAP,
+    begin,
+    others_answer,
+    run,
+    worker,
+)
+from tests.measurements import effort, measure
+from tests.ports import reserved_port
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from waiting import until
-from workload_text import pod_spec, workload
 
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.kube import workload_controllers
+from tests.waiting import until
+from tests.workload_text import pod_spec, workload
 
 ONCE = pod_spec(spec={"restartPolicy": "Never"})
 

@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from doc_blocks import ROOT
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
+from tests.doc_blocks import ROOT
 
 SERVE = [sys.executable, "-P", "-m", "juneau.cli.main", "serve"]
 SERVICES = """

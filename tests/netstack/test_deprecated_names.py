@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from ip_sim import ME, Sim
 
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.types import Endpoint, Link
 from juneau.testing import packets
+from tests.netstack.ip_sim import ME, Sim
 
 QUERY = packets.udp(b"query")
 

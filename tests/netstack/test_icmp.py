@@ -5,7 +5,6 @@ from itertools import accumulate
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from ip_sim import CLIENT, ME, PEER, SERVER, Sim, joined
 from scapy.layers.inet import ICMP, IP
 
 from juneau.netstack.counters import Counters
@@ -17,6 +16,7 @@ from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Endpoint, Fo
 from juneau.netstack.wire import ipv4 as ipv4_wire
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.testing.packets import Ipv4, echo, fragments, icmp, ipv4, tcp, udp
+from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim, joined
 
 TO_US = {"src": CLIENT, "dst": SERVER}
 FROM_US = {"src": SERVER, "dst": CLIENT}

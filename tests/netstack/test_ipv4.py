@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 from juneau.netstack.events import Closed
 from juneau.netstack.stack import is_martian
 from juneau.netstack.types import CloseReason, Endpoint, Link, Misuse, parse_ip
 from juneau.testing.packets import Tcp, echo, icmp, ipv4, tcp, udp
+from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 PING = echo(b"hello", src=CLIENT, dst=SERVER)
 

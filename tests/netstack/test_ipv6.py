@@ -8,8 +8,6 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from ip_sim import CLIENT, ME, PEER, SERVER, Sim
-from line_counter import LineCounter
 from scapy.layers.inet import UDP
 from scapy.layers.inet6 import ICMPv6EchoReply, ICMPv6EchoRequest, IPv6, defragment6
 
@@ -51,6 +49,8 @@ from juneau.testing.packets import (
     udp,
     with_headers,
 )
+from tests.line_counter import LineCounter
+from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 SERVER6, CLIENT6 = "2001:db8::1", "2001:db8::2"
 ME6, PEER6 = parse_ip(SERVER6), parse_ip(CLIENT6)

@@ -17,11 +17,11 @@ import uvloop
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
-from self_signed import certificate
-from transport_programs import TASK_STEPS, Buffered, Datagrams, Plain, Streams
-from transport_worlds import CLIENT, SERVER, BareStacks, Hosts, Kernel, Service, Through
 
 from juneau.netstack.aio.connection_data_pump import ConnectionDataPump
+from tests.netstack.transport_programs import TASK_STEPS, Buffered, Datagrams, Plain, Streams
+from tests.netstack.transport_worlds import CLIENT, SERVER, BareStacks, Hosts, Kernel, Service, Through
+from tests.self_signed import certificate
 
 OURS = {
     "stack-asyncio": partial(BareStacks, asyncio.SelectorEventLoop),

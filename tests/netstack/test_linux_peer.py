@@ -14,12 +14,21 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from tun_namespaces import IFF_NO_PI, IFF_TUN, IFF_VNET_HDR, TUN_F_CSUM, TUNSETIFF, TUNSETOFFLOAD, ip, within
 
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Endpoint, Link, Micros, parse_ip
 from juneau.netstack.udp import UdpSocket
 from juneau.netstack.wire import vnet
+from tests.netstack.tun_namespaces import (
+    IFF_NO_PI,
+    IFF_TUN,
+    IFF_VNET_HDR,
+    TUN_F_CSUM,
+    TUNSETIFF,
+    TUNSETOFFLOAD,
+    ip,
+    within,
+)
 
 pytestmark = pytest.mark.root
 

@@ -20,12 +20,21 @@ from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
 import pytest
-from tun_namespaces import IFF_NO_PI, IFF_TAP, IFF_VNET_HDR, TUN_F_CSUM, TUNSETIFF, TUNSETOFFLOAD, ip, within
 
 from juneau.netstack.aio import AsyncStack, monotonic_us
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, TxPacket, parse_ip
 from juneau.netstack.wire import vnet
+from tests.netstack.tun_namespaces import (
+    IFF_NO_PI,
+    IFF_TAP,
+    IFF_VNET_HDR,
+    TUN_F_CSUM,
+    TUNSETIFF,
+    TUNSETOFFLOAD,
+    ip,
+    within,
+)
 
 pytestmark = pytest.mark.root
 

@@ -8,12 +8,12 @@ import socket
 from contextlib import ExitStack, closing
 
 import pytest
-from own_namespace import new_namespace, sh
-from waiting import until
 
 from juneau.netstack import tun
 from juneau.netstack.aio import open_stack, open_tun
 from juneau.netstack.types import Misuse
+from tests.own_namespace import new_namespace, sh
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 

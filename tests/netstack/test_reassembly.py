@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from ip_sim import CLIENT, SERVER, Sim, joined
 
 from juneau.netstack.counters import Counters
 from juneau.netstack.limits import Limits
@@ -14,6 +13,7 @@ from juneau.netstack.reassembly import FRAGMENT_OVERHEAD, Reassembler
 from juneau.netstack.types import MILLISECOND, SECOND, Endpoint
 from juneau.netstack.wire.ipv4 import parse
 from juneau.testing.packets import echo, fragments, icmp, ipv4, tcp, udp
+from tests.netstack.ip_sim import CLIENT, SERVER, Sim, joined
 
 BIG = echo(bytes(range(256)) * 12, src=CLIENT, dst=SERVER)
 REPLY = icmp(BIG[28:], type=0, rest=0x00010001)[20:]

@@ -1,7 +1,7 @@
 """Throughput over loss, reordering, round-trip time and buffer size, compared with a recorded table.
 
 Time is virtual and randomness is seeded, so a number changes only when the stack does. Review the changes,
-then record them: `python tests/netstack/test_simulated_throughput.py --update`.
+then record them: `python -m tests.netstack.test_simulated_throughput --update`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _RATE, _QUEUE = f"{BANDWIDTH // 10**6} Mbit/s", f"{QUEUE_BYTES >> 10} KiB"
 HEAD = f"""\
 Mbit/s of one connection over a wire of {_RATE} with a queue of {_QUEUE}, in virtual time.
 disorder: 5 % reordered by a quarter RTT (at least 200 us), 1 % duplicated, jitter of a tenth RTT.
-Recorded by `python tests/netstack/test_simulated_throughput.py --update`.
+Recorded by `python -m tests.netstack.test_simulated_throughput --update`.
 
                       |      packets of 1450 B     |  GSO packets, lost as a whole
 loss  disorder    rtt |   4 KiB   64 KiB    4 MiB |    4 KiB   64 KiB    4 MiB
@@ -98,7 +98,7 @@ def test_throughput_is_as_recorded() -> None:
     recorded, now = TABLE.read_text(encoding="utf-8").splitlines(), table().splitlines()
     changed = [f"- {old}\n+ {new}" for old, new in zip(recorded, now, strict=True) if old != new]
     hint = (
-        "if this change is intended, record it: python tests/netstack/test_simulated_throughput.py --update"
+        "if this change is intended, record it: python -m tests.netstack.test_simulated_throughput --update"
     )
     assert not changed, "\n".join([*changed, hint])
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 from juneau.netstack.capture import Capture
 from juneau.netstack.limits import Limits
@@ -19,6 +18,7 @@ from juneau.netstack.types import SECOND, Endpoint, Link, Misuse, TxPacket
 from juneau.netstack.udp import UdpSocket
 from juneau.netstack.wire import pcapng
 from juneau.testing.packets import echo, fragments, icmp, internet_checksum, ipv4, tcp, udp
+from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 TO_US = {"src": CLIENT, "dst": SERVER}
 FROM_US = {"src": SERVER, "dst": CLIENT}

@@ -5,7 +5,6 @@ import random
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from ip_sim import CLIENT, ME, PEER, SERVER, Sim, joined
 from scapy.layers.inet import IP, UDP
 
 from juneau.netstack.events import DatagramReady
@@ -14,6 +13,7 @@ from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Endpoint, Link, Misuse, Refused, parse_ip
 from juneau.netstack.udp import EPHEMERAL_PORTS, UDP_OVERHEAD, UdpSocket
 from juneau.testing.packets import Ipv4, ipv4, udp
+from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim, joined
 
 DNS = Endpoint(ME, 53)
 POD = Endpoint(PEER, 40_000)

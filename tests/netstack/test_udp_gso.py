@@ -12,7 +12,6 @@ from typing import TypeAlias
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from ip_sim import ME, PEER, Sim
 from scapy.layers.inet import IP, UDP
 
 from juneau.netstack.datagram_output import MAX_GSO_SEGMENTS
@@ -21,6 +20,7 @@ from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Endpoint, Link, TxPacket
 from juneau.netstack.wire import udp_gso_split
 from juneau.netstack.wire.checksum import checksum
+from tests.netstack.ip_sim import ME, PEER, Sim
 
 DNS = Endpoint(ME, 53)
 PODS = [Endpoint(PEER, 40_000), Endpoint(PEER, 40_001), Endpoint(PEER + 1, 40_000)]

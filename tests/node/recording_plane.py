@@ -4,13 +4,12 @@ import errno
 from ipaddress import IPv4Address, IPv4Network
 from struct import unpack
 
-from null_plane import NullPlane
-
 from bench.scale.fake_kernel import fake_kernel
 from juneau.base.packet_event_counter import Counts
 from juneau.packetplane import PlaneSettings, RouteEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.reconciler import Reconciler
+from tests.null_plane import NullPlane
 
 
 class RecordingPlane(NullPlane):

@@ -16,13 +16,7 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 import aiohttp
-import plane_objects as objects
 import pytest
-from measurements import effort, measure, measure_seconds
-from node_fakes import Three, nic, node_of, view_of
-from plane_features import Features
-from ports import reserved_port
-from waiting import until
 
 from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.base import time_slices
@@ -35,6 +29,12 @@ from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.observe.health import Health
 from juneau.packetplane import Nic, PlaneError, RouteType, tc_filters
 from juneau.packetplane.bpf import abi
+from tests import plane_objects as objects
+from tests.measurements import effort, measure, measure_seconds
+from tests.node.node_fakes import Three, nic, node_of, view_of
+from tests.plane_features import Features
+from tests.ports import reserved_port
+from tests.waiting import until
 
 Maps = dict[str, DictMap]
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from plane_harness import world
-from plane_two_vpcs import TwoVpcs, build
+
+from tests.packetplane.plane_harness import world
+from tests.packetplane.plane_two_vpcs import TwoVpcs, build
 
 
 @pytest.fixture(scope="module")

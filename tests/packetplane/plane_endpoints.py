@@ -6,10 +6,9 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from plane_harness import PYTHON, PlaneHarness, Pod, within
-
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
+from tests.packetplane.plane_harness import PYTHON, PlaneHarness, Pod, within
 
 PORT, TARGET = 7000, 7070
 """Of the Services in these tests, and of their backends."""

@@ -14,15 +14,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
-import plane_objects as objects
-from plane_features import Features
-from plane_objects import GATEWAY_MAC as GATEWAY_MAC
-
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Bound, Mac, ServiceSpec, TenantId, Vip
 from juneau.model.index import Named
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
+from tests import plane_objects as objects
+from tests.plane_features import Features
+from tests.plane_objects import GATEWAY_MAC as GATEWAY_MAC
 
 Result = subprocess.CompletedProcess[str]
 VIP_MAC = Mac("02:00:00:00:00:03")

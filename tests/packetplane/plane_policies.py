@@ -7,10 +7,7 @@ from ipaddress import IPv4Address
 from itertools import count
 from struct import pack
 
-import plane_objects as objects
 import yaml
-from frames import ethernet, ipv4
-from plane_harness import GATEWAY_MAC, PlaneHarness, Pod
 
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, names_of
 from juneau.control.api.conversion.network_policies import member_of, policy_of
@@ -22,6 +19,9 @@ from juneau.model.netpol.cluster_policy import ClusterPolicy, NamespaceLabels
 from juneau.model.netpol.semantics import Policy
 from juneau.node.features.network_policies import Peer
 from juneau.packetplane.bpf import abi, prog_load
+from tests import plane_objects as objects
+from tests.packetplane.frames import ethernet, ipv4
+from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10

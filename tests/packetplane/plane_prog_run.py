@@ -7,12 +7,11 @@ import sys
 from itertools import count
 from struct import Struct, pack
 
-from frames import ethernet, ipv4
-from plane_harness import GATEWAY_MAC, PlaneHarness, Pod
-
 from juneau.model.ids import Protocol
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.bpf.maps import bpf
+from tests.packetplane.frames import ethernet, ipv4
+from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod
 
 _PROG_TEST_RUN = 10
 _ATTR = Struct("=IIIIQQIIIIQQ")

@@ -11,11 +11,10 @@ from pathlib import Path
 from struct import pack, unpack_from
 from typing import NamedTuple
 
-from frames import ethernet, ipv4
-from plane_harness import GATEWAY_MAC, Pod
-
 from juneau.netstack.wire.checksum import checksum
 from juneau.node.linux.netns import run_inside
+from tests.packetplane.frames import ethernet, ipv4
+from tests.packetplane.plane_harness import GATEWAY_MAC, Pod
 
 _ALL_PROTOCOLS = 3
 _SETTLE_S = 0.02

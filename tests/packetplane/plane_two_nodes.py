@@ -9,14 +9,13 @@ from contextlib import ExitStack, contextmanager
 from ipaddress import IPv4Address
 from typing import TypeVar
 
-import plane_objects as objects
-from plane_harness import PlaneHarness, Pod, run, within, world
-
 from juneau.linux.namespaces import set_netns
 from juneau.model import cluster as model
 from juneau.model.ids import TenantId
 from juneau.node.linux import underlay_firewall
 from juneau.packetplane import PlaneSettings
+from tests import plane_objects as objects
+from tests.packetplane.plane_harness import PlaneHarness, Pod, run, within, world
 
 _T = TypeVar("_T")
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from plane_harness import PlaneHarness, Pod
-
 from juneau.model.ids import TenantId
+from tests.packetplane.plane_harness import PlaneHarness, Pod
 
 ONE, TWO = TenantId(7, 1), TenantId(7, 2)
 """Subnets of one VPC."""

@@ -5,14 +5,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 from itertools import count
 
-import plane_objects as objects
 import pytest
-from frames import ethernet, ipv4, udp
-from plane_endpoints import PORT, TARGET, ask, echo, flows, hello, running, say
-from plane_harness import GATEWAY_MAC
-from plane_prog_run import Counting, opening
-from plane_two_nodes import NAT_SOURCES, ONE, PROVIDER, TWO, cluster
-from waiting import until
 
 from juneau.model import cluster as model
 from juneau.model.caller_addresses import NODES, RECENT_S, REUSE_DELAY_S
@@ -23,6 +16,13 @@ from juneau.packetplane.bpf import abi, abi_callers
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.callers import CallerMap
 from juneau.packetplane.maps.packet_dry_run import TracePacket
+from tests import plane_objects as objects
+from tests.packetplane.frames import ethernet, ipv4, udp
+from tests.packetplane.plane_endpoints import PORT, TARGET, ask, echo, flows, hello, running, say
+from tests.packetplane.plane_harness import GATEWAY_MAC
+from tests.packetplane.plane_prog_run import Counting, opening
+from tests.packetplane.plane_two_nodes import NAT_SOURCES, ONE, PROVIDER, TWO, cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 

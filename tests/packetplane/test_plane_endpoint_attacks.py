@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from struct import pack
 
 import pytest
-from frames import ethernet, ipv4
-from plane_attack_scenario import ENDPOINT, NAT_SOURCE, TALK, Tenants, tenants
-from plane_endpoints import PORT, TARGET, flows, running, say
-from plane_harness import GATEWAY_MAC
-from plane_raw_sockets import ACK, CWR, ECE, FIN, RST, SYN, Wire, icmp, settle, tcp
-from waiting import wait_until
+
+from tests.packetplane.frames import ethernet, ipv4
+from tests.packetplane.plane_attack_scenario import ENDPOINT, NAT_SOURCE, TALK, Tenants, tenants
+from tests.packetplane.plane_endpoints import PORT, TARGET, flows, running, say
+from tests.packetplane.plane_harness import GATEWAY_MAC
+from tests.packetplane.plane_raw_sockets import ACK, CWR, ECE, FIN, RST, SYN, Wire, icmp, settle, tcp
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -10,13 +10,22 @@ from struct import pack
 from typing import Any, NamedTuple
 
 import pytest
-from frames import ethernet, ipv4
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from plane_attack_scenario import CLUSTER_IP, ENDPOINT, NAT_SOURCE, TALK, UNUSED, Tenants, tenants
-from plane_endpoints import PORT, TARGET, flows, running, say
-from plane_harness import GATEWAY_MAC
-from plane_raw_sockets import ACK, FIN, RST, SYN, Packet, Wire, icmp, tcp
+
+from tests.packetplane.frames import ethernet, ipv4
+from tests.packetplane.plane_attack_scenario import (
+    CLUSTER_IP,
+    ENDPOINT,
+    NAT_SOURCE,
+    TALK,
+    UNUSED,
+    Tenants,
+    tenants,
+)
+from tests.packetplane.plane_endpoints import PORT, TARGET, flows, running, say
+from tests.packetplane.plane_harness import GATEWAY_MAC
+from tests.packetplane.plane_raw_sockets import ACK, FIN, RST, SYN, Packet, Wire, icmp, tcp
 
 pytestmark = pytest.mark.root
 

@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
 from struct import pack
 
-import plane_objects as objects
 import pytest
-from plane_attack_scenario import ATTACKER, CLUSTER_IP, ENDPOINT, PROVIDER, Tenants, tenants
-from plane_endpoints import PORT, TARGET, hello, running, say, serving
-from plane_raw_sockets import ACK, RST, SYN, Wire, settle
-from waiting import wait_until
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
+from tests import plane_objects as objects
+from tests.packetplane.plane_attack_scenario import ATTACKER, CLUSTER_IP, ENDPOINT, PROVIDER, Tenants, tenants
+from tests.packetplane.plane_endpoints import PORT, TARGET, hello, running, say, serving
+from tests.packetplane.plane_raw_sockets import ACK, RST, SYN, Wire, settle
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -8,16 +8,16 @@ from ipaddress import IPv4Network
 from struct import pack
 from typing import Any
 
-import plane_objects as objects
 import pytest
-from frames import ethernet, ipv4, udp
-from plane_endpoints import ASK, PORT, TARGET, ask, echo, flows, hello, running, say
-from plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
 
 from juneau.model.cluster import Subnet
 from juneau.model.ids import TenantId
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
+from tests import plane_objects as objects
+from tests.packetplane.frames import ethernet, ipv4, udp
+from tests.packetplane.plane_endpoints import ASK, PORT, TARGET, ask, echo, flows, hello, running, say
+from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
 
 pytestmark = pytest.mark.root
 

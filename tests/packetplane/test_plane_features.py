@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from ipaddress import IPv4Address
 
-import plane_objects as objects
 import pytest
-from plane_harness import PlaneHarness, world
-from plane_policies import TCP, Policies, frame_to, new_port, send, transport
 
 from juneau.model.cluster import Machine, Pod
 from juneau.model.ids import Mac, TenantId
@@ -20,6 +17,9 @@ from juneau.node.features import (
     subnets,
     vpc_endpoints,
 )
+from tests import plane_objects as objects
+from tests.packetplane.plane_harness import PlaneHarness, world
+from tests.packetplane.plane_policies import TCP, Policies, frame_to, new_port, send, transport
 
 pytestmark = pytest.mark.root
 

@@ -15,9 +15,6 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
-from mini_tcp import MiniTcp
-from plane_harness import VIP_MAC, PlaneHarness, delete_pod, new_settings, run
-from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
 from juneau.packetplane import Nic, PlaneError, PlaneSettings, tc_filters
@@ -26,6 +23,9 @@ from juneau.packetplane.bpf.maps import open_pin
 from juneau.packetplane.io.tap import claim
 from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.plane import PacketPlane, cleanup
+from tests.packetplane.mini_tcp import MiniTcp
+from tests.packetplane.plane_harness import VIP_MAC, PlaneHarness, delete_pod, new_settings, run
+from tests.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.root
 

@@ -4,13 +4,13 @@ import re
 from pathlib import Path
 
 import pytest
-from other_bpf_programs import add_filter, add_tcx, displace
-from plane_harness import run, world
-from waiting import wait_until
 
 from juneau.model.ids import TenantId
 from juneau.packetplane import tc_filters
 from juneau.packetplane.bpf import tcx
+from tests.other_bpf_programs import add_filter, add_tcx, displace
+from tests.packetplane.plane_harness import run, world
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

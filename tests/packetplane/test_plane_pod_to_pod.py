@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from frames import BROADCAST, arp, ethernet, ipv4, udp
-from plane_harness import GATEWAY_MAC, PYTHON, VIP_MAC, Pod, within
-from plane_two_vpcs import ONE, OTHER, TwoVpcs
 
 from juneau.packetplane import RouteType
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
+from tests.packetplane.frames import BROADCAST, arp, ethernet, ipv4, udp
+from tests.packetplane.plane_harness import GATEWAY_MAC, PYTHON, VIP_MAC, Pod, within
+from tests.packetplane.plane_two_vpcs import ONE, OTHER, TwoVpcs
 
 pytestmark = pytest.mark.root
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import pytest
-from frames import udp
-from plane_raw_sockets import wires
-from waiting import wait_until
 
 from juneau.netstack.wire.tcp import ACK, SYN
 from juneau.node.workers.daemon.kernel_object_names import unused
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.tap_handover import INHERITED, TapHandover
+from tests.packetplane.frames import udp
+from tests.packetplane.plane_raw_sockets import wires
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -9,16 +9,16 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
 
 import pytest
-from frames import ethernet, ipv4, udp
-from mini_tcp import MSS, MiniTcp
-from plane_harness import VIP_MAC, PlaneHarness, Pod, world
-from plane_two_vpcs import ONE, OTHER, TwoVpcs
-from waiting import until
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.netstack.types import TxPacket
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.plane import PacketPlane
+from tests.packetplane.frames import ethernet, ipv4, udp
+from tests.packetplane.mini_tcp import MSS, MiniTcp
+from tests.packetplane.plane_harness import VIP_MAC, PlaneHarness, Pod, world
+from tests.packetplane.plane_two_vpcs import ONE, OTHER, TwoVpcs
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 

@@ -6,13 +6,13 @@ import subprocess
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network
 
-import plane_objects as objects
 import pytest
-from plane_harness import PlaneHarness, Pod, within, world
-from waiting import wait_until
 
 from juneau.model.cluster import Route
 from juneau.model.ids import TenantId
+from tests import plane_objects as objects
+from tests.packetplane.plane_harness import PlaneHarness, Pod, within, world
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -7,10 +7,15 @@ from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
-import plane_objects as objects
 import pytest
-from plane_endpoints import PORT, TARGET, ask, echo, hello
-from plane_two_nodes import (
+
+from juneau.model import cluster as model
+from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
+from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
+from juneau.node.linux import node_port_rules
+from tests import plane_objects as objects
+from tests.packetplane.plane_endpoints import PORT, TARGET, ask, echo, hello
+from tests.packetplane.plane_two_nodes import (
     NAT_SOURCES,
     ONE,
     PROVIDER,
@@ -19,11 +24,6 @@ from plane_two_nodes import (
     Cluster,
     cluster,
 )
-
-from juneau.model import cluster as model
-from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
-from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
-from juneau.node.linux import node_port_rules
 
 pytestmark = pytest.mark.root
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from waiting import WAIT_TIMEOUT_S, wait_until
+
+from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parents[2]
 

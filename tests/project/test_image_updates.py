@@ -5,9 +5,9 @@ import shutil
 import subprocess
 
 import pytest
-from doc_blocks import ROOT
 
 from scripts import oci_archive, release
+from tests.doc_blocks import ROOT
 
 PACKAGE = "Package: libssl3\nArchitecture: all\nVersion: {}\n"
 

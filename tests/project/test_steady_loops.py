@@ -9,7 +9,8 @@ import time
 from contextlib import closing
 
 import pytest
-from steady_loops import SteadyAsyncio, SteadyUvloop
+
+from tests.steady_loops import SteadyAsyncio, SteadyUvloop
 
 PAUSE_S = 0.15
 

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import tiers
+
+from tests import tiers
 
 ROOT = Path(__file__).parents[2]
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from waiting import until, wait_until, wait_until_gone
+
+from tests.waiting import until, wait_until, wait_until_gone
 
 
 def test_the_first_true_value_is_returned():

@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 import pytest
-from doc_blocks import ROOT
 
 from scripts.promises import python_api, schemas
+from tests.doc_blocks import ROOT
 
 RELEASES, RELEASE = "tests/promises/releases", "129327f"
 COPIED = ("juneau", "bpf", "deploy/chart", "examples", "scripts/promises", RELEASES)

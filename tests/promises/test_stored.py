@@ -7,7 +7,6 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from stored_data import by_name, lost
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
@@ -18,6 +17,7 @@ from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.cni.container_records import Records
 from juneau.services.load import own_services
+from tests.stored_data import by_name, lost
 
 RELEASES = Path(__file__).with_name("releases")
 INSTALLATION = Installation([service.claim for service in own_services()])

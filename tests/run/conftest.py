@@ -4,7 +4,8 @@ import os
 import shutil
 
 import pytest
-from run_machine import UID, Caller, new_machine
+
+from tests.run.run_machine import UID, Caller, new_machine
 
 
 @pytest.fixture(scope="session")

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import grpc
 import pytest
-from run_machine import PYTHON, TIMEOUT_S, WITH_PYTHON
-from stand_in_internet import HOSTS
-from waiting import wait_until
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
 from juneau.run import trust
+from tests.run.run_machine import PYTHON, TIMEOUT_S, WITH_PYTHON
+from tests.stand_in_internet import HOSTS
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

@@ -6,8 +6,9 @@ import subprocess
 import tempfile
 
 import pytest
-from doc_blocks import ROOT
-from run_machine import JUNEAU, TIMEOUT_S
+
+from tests.doc_blocks import ROOT
+from tests.run.run_machine import JUNEAU, TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 

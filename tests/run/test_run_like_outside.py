@@ -5,7 +5,8 @@ import shlex
 import subprocess
 
 import pytest
-from run_machine import TIMEOUT_S, UID
+
+from tests.run.run_machine import TIMEOUT_S, UID
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

@@ -12,10 +12,10 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from doc_blocks import ROOT, block
-from run_machine import PYTHON, UID, WITH_PYTHON, Caller
 
 from juneau.linux.user import NOBODY
+from tests.doc_blocks import ROOT, block
+from tests.run.run_machine import PYTHON, UID, WITH_PYTHON, Caller
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

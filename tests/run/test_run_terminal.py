@@ -9,8 +9,9 @@ import termios
 from contextlib import ExitStack
 
 import pytest
-from run_machine import TIMEOUT_S, UID
-from waiting import wait_until
+
+from tests.run.run_machine import TIMEOUT_S, UID
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

@@ -13,14 +13,14 @@ import termios
 from contextlib import ExitStack
 from pathlib import Path
 
-import egress_attempts as attempts
 import pytest
-from doc_blocks import ROOT, block
-from measurements import measure_seconds
-from run_machine import PAGE, PYTHON, TIMEOUT_S, UID, WITH_PYTHON, Caller
-from stand_in_internet import ALLOWED, BARE, MORE, WHEEL
 
 from juneau.linux.user import NOBODY
+from tests import egress_attempts as attempts
+from tests.doc_blocks import ROOT, block
+from tests.measurements import measure_seconds
+from tests.run.run_machine import PAGE, PYTHON, TIMEOUT_S, UID, WITH_PYTHON, Caller
+from tests.stand_in_internet import ALLOWED, BARE, MORE, WHEEL
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 HERE = Path(__file__).parent

@@ -8,12 +8,11 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from ports import is_bound, unused_ports
-from self_signed import certificate
-from server_table import HERE, ask
-from waiting import wait_until
 
-sys.path.append(str(HERE.parent / "lab"))
+from tests.ports import is_bound, unused_ports
+from tests.self_signed import certificate
+from tests.servers.server_table import HERE, ask
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="session")

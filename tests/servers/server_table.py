@@ -199,7 +199,7 @@ async def ask(name, host, port):
 
 def on_the_kernel(name):
     """Run the server as its users do, without juneau."""
-    import plain_servers
+    from tests.servers import plain_servers
 
     if name == "in_a_package":
         from layout.app.main import app as server

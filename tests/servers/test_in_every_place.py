@@ -7,12 +7,12 @@ import subprocess
 import sys
 
 import pytest
-from labcli import TWO_VPCS, LabCli, pod
-from ports import unused_ports
-from server_table import HERE, ROWS, ask, reference
 
 from juneau.services import load_service
 from juneau.testing.services import ServiceNetwork
+from tests.lab.labcli import TWO_VPCS, LabCli, pod
+from tests.ports import unused_ports
+from tests.servers.server_table import HERE, ROWS, ask, reference
 
 PORT = 7000
 CLIENT = [sys.executable, str(HERE / "server_table.py")]

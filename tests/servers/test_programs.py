@@ -13,17 +13,17 @@ import sys
 import time
 from contextlib import asynccontextmanager, closing, suppress
 
-import plain_servers
 import pytest
 import uvicorn
 from fastapi import FastAPI
-from server_table import HERE, get, reference
 
 from juneau.netstack.types import Misuse
 from juneau.services import LoadError, VirtualService, load, load_service
 from juneau.services.framework import CannotRun
 from juneau.testing.fuzz import replay
 from juneau.testing.services import ServiceDefect, ServiceNetwork
+from tests.servers import plain_servers
+from tests.servers.server_table import HERE, get, reference
 
 
 def counts(net, name, port=8000):
@@ -133,7 +133,7 @@ def flask_run():
 
 
 def uvicorn_workers():
-    uvicorn.run("plain_servers:asgi", workers=2, log_config=None)
+    uvicorn.run("tests.servers.plain_servers:asgi", workers=2, log_config=None)
 
 
 def own_loop():

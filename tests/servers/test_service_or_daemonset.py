@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from doc_blocks import ROOT, block
-from labcli import TIMEOUT_S, LabCli, pod
-from manifest_text import ours, subnet
-from waiting import wait_until
+
+from tests.doc_blocks import ROOT, block
+from tests.lab.labcli import TIMEOUT_S, LabCli, pod
+from tests.manifest_text import ours, subnet
+from tests.waiting import wait_until
 
 PAGE = "docs/services/existing-servers.md"
 EXAMPLE = ROOT / "examples/whoami"

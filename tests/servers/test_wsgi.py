@@ -15,13 +15,13 @@ from contextvars import ContextVar
 import pytest
 from hypothesis import event, example, given, settings
 from hypothesis import strategies as st
-from ports import is_bound, unused_ports
-from server_table import HERE
-from waiting import wait_until
 
 from juneau.services import load_service
 from juneau.services.hosting import vpc_threads, wsgi
 from juneau.testing.services import ServiceNetwork
+from tests.ports import is_bound, unused_ports
+from tests.servers.server_table import HERE
+from tests.waiting import wait_until
 
 OURS = """
 import asyncio, logging, sys, wsgi_probe

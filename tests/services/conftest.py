@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from steady_loops import SteadyAsyncio, SteadyUvloop
-
 from juneau.services.hosting.loop import ServiceLoop
+from tests.steady_loops import SteadyAsyncio, SteadyUvloop
 
 
 class AsyncioLoop(ServiceLoop, SteadyAsyncio):

@@ -8,15 +8,14 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from service_fakes import FakeMaps, subnet, view
-from steady_loops import micros_of
-
 from juneau.model.ids import TenantId
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, TxPacket, parse_ip
 from juneau.services import Registry, ServiceHost, VirtualService
 from juneau.services.metrics import Labels
+from tests.services.service_fakes import FakeMaps, subnet, view
+from tests.steady_loops import micros_of
 
 POD_IP = "10.80.0.10"
 

@@ -12,12 +12,12 @@ from types import SimpleNamespace
 
 import pytest
 import uvloop
-from self_signed import certificate
 
 from juneau.services.hosting import complete_uvloop
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.loop import new_loop
 from juneau.sockets.udp import PortTransport
+from tests.self_signed import certificate
 
 DATA = os.urandom(3_000_000)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 
 import pytest
-from service_fakes import spec
 
 from juneau.services.rate_limited_error_log import MAX_CHARS, MAX_LINES, ErrorReporter
+from tests.services.service_fakes import spec
 
 LONG = "head " + "x" * 60_000 + " tail"
 

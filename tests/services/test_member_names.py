@@ -6,12 +6,12 @@ from contextlib import closing
 from ipaddress import IPv4Address
 
 import pytest
-from doc_blocks import ROOT
 
 from juneau.model.addressing import PodFile
 from juneau.model.ids import Mac
 from juneau.services import ServiceError, VirtualService, VpcService, members
 from juneau.testing.services import ServiceNetwork
+from tests.doc_blocks import ROOT
 
 LISTED = set(
     re.findall(

@@ -9,7 +9,6 @@ from contextlib import closing
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from waiting import until
 
 from juneau.model.ids import TenantId
 from juneau.services.dns import forwarder, names
@@ -22,6 +21,7 @@ from juneau.services.syslog import forwarder as syslog_forwarder
 from juneau.services.syslog.settings import SyslogSettings
 from juneau.services.udp_handler_task_queue import Job, JobQueue, JobTimeout
 from juneau.testing.network import Network
+from tests.waiting import until
 
 iterations = st.integers(0, 3)
 

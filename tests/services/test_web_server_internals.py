@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 import pytest
 import uvicorn
 from aiohttp import web
-from waiting import until
 
 from juneau.services.hosting import web_servers
+from tests.waiting import until
 
 ADAPT = f"adapt juneau/services/hosting/web_servers.py to uvicorn {uvicorn.__version__}"
 

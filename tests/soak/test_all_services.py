@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
@@ -14,9 +13,6 @@ from typing import Any, Final
 import dns.message
 import dns.query
 import pytest
-from manifest_text import pod, service, subnet, vpc
-from measurements import measure
-from scraped_metrics import scrape, total
 
 from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
@@ -27,9 +23,10 @@ from juneau.lab.pods.launch_plan import _netns_name
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
 from juneau.services.metrics import Histogram
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from labcli import LabCli, resident
+from tests.lab.labcli import LabCli, resident
+from tests.manifest_text import pod, service, subnet, vpc
+from tests.measurements import measure
+from tests.scraped_metrics import scrape, total
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(1200)]
 

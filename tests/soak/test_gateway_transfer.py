@@ -1,12 +1,8 @@
 """Two VPCs with one address and port each send 1 GB to an external server, and get 1 GB back."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from gateway_lab import NARROW, NODE, PUBLIC, both_at_once, world_with
+from tests.lab.gateway_lab import NARROW, NODE, PUBLIC, both_at_once, world_with
 
 pytestmark = [pytest.mark.soak, pytest.mark.root]
 

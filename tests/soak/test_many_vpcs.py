@@ -1,13 +1,11 @@
 """A Flask and a FastAPI application each answer in 200 VPCs of one node, while other VPCs come and go."""
 
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from labcli import LabCli, pod, resident
+from tests.lab.labcli import LabCli, pod, resident
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(900)]
 

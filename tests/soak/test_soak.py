@@ -19,13 +19,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tests/lab"))
-from labcli import TWO_VPCS, LabCli, pod, resident  # noqa: E402
-from workers_lab import CLIENTS, worker  # noqa: E402
-
-sys.path.insert(0, str(ROOT))
 from bench.load import program  # noqa: E402
 from bench.netns import MANY_PORTS  # noqa: E402
+from tests.lab.labcli import TWO_VPCS, LabCli, pod, resident  # noqa: E402
+from tests.lab.workers_lab import CLIENTS, worker  # noqa: E402
 
 pytestmark = [pytest.mark.soak, pytest.mark.root]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from statistics import median
@@ -14,11 +13,8 @@ from typing import Final
 import pytest
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tests/lab"))
-from labcli import TWO_VPCS, LabCli, pod  # noqa: E402
-
-sys.path.insert(0, str(ROOT))
 from bench.load import program  # noqa: E402
+from tests.lab.labcli import TWO_VPCS, LabCli, pod  # noqa: E402
 
 pytestmark = [pytest.mark.soak, pytest.mark.root]
 

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
-from measurements import measure
+
+from tests.measurements import measure
 
 ROOT = Path(__file__).parents[2]
-sys.path.insert(0, str(ROOT / "tests/lab"))
-from labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, resident  # noqa: E402
-from waiting import wait_until  # noqa: E402
-from workers_lab import MAPS, PODS, SEND, SERVICES, TAP, begin, others_answer, run  # noqa: E402
+from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, resident  # noqa: E402
+from tests.lab.workers_lab import MAPS, PODS, SEND, SERVICES, TAP, begin, others_answer, run  # noqa: E402
+from tests.waiting import wait_until  # noqa: E402
 
 pytestmark = [pytest.mark.soak, pytest.mark.root]
 

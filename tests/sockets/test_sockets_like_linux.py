@@ -10,15 +10,15 @@ import random
 from functools import cache
 
 import pytest
-from drawn_socket_calls import Run, differences, draw
-from own_namespace import new_namespace
-from steady_loops import SteadyAsyncio, SteadyUvloop
 
 from juneau.netstack.aio import open_stack
 from juneau.services import VirtualService
 from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
 from juneau.tunnel import Resolver, through
+from tests.own_namespace import new_namespace
+from tests.sockets.drawn_socket_calls import Run, differences, draw
+from tests.steady_loops import SteadyAsyncio, SteadyUvloop
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

@@ -6,8 +6,9 @@ import re
 from pathlib import Path
 
 import pytest
-from doc_blocks import block
 from hypothesis import Phase, settings
+
+from tests.doc_blocks import block
 
 PAGES = ("services/test.md", "stack/testing.md")
 TEXT = "".join((Path(__file__).parents[2] / "docs" / page).read_text(encoding="utf-8") for page in PAGES)

@@ -11,11 +11,11 @@ import dns.flags
 import dns.message
 import dns.rcode
 import pytest
-from linked_stacks import two_stacks
-from name_server import NameServer
-from own_namespace import new_namespace
 
 from juneau.tunnel import Resolver
+from tests.linked_stacks import two_stacks
+from tests.name_server import NameServer
+from tests.own_namespace import new_namespace
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

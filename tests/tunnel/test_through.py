@@ -15,10 +15,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
 
 import pytest
 import uvloop
-from linked_stacks import Datagrams, two_stacks
-from name_server import NameServer
-from self_signed import certificate
-from waiting import until
 
 from juneau.netstack.aio import open_stack
 from juneau.netstack.aio.socket_options import PKTINFO, RECVPKTINFO
@@ -27,6 +23,10 @@ from juneau.sockets.file_socket import FileSocket
 from juneau.sockets.kernel.file import READABLE
 from juneau.sockets.loop import when_ready
 from juneau.tunnel import Resolver, through
+from tests.linked_stacks import Datagrams, two_stacks
+from tests.name_server import NameServer
+from tests.self_signed import certificate
+from tests.waiting import until
 
 FAR = "10.0.0.2"
 ZONE = {

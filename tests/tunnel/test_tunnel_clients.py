@@ -11,16 +11,16 @@ import dns.message
 import dns.rcode
 import httpx
 import pytest
-from linked_stacks import queues, two_stacks
-from name_server import NameServer
-from self_signed import certificate
-from waiting import until
 
 from juneau.netstack.aio import open_stack
 from juneau.netstack.limits import Limits
 from juneau.tunnel import Resolver, through
 from juneau.tunnel.aiohttp import Connector
 from juneau.tunnel.httpx import Transport
+from tests.linked_stacks import queues, two_stacks
+from tests.name_server import NameServer
+from tests.self_signed import certificate
+from tests.waiting import until
 
 SERVER = "10.0.0.2"
 ZONE = {

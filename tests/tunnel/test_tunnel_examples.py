@@ -18,10 +18,11 @@ from pathlib import Path
 
 import pytest
 import websockets.asyncio.server
-from name_server import NameServer
-from own_namespace import new_namespace, sh
-from self_signed import certificate
-from waiting import until, wait_until
+
+from tests.name_server import NameServer
+from tests.own_namespace import new_namespace, sh
+from tests.self_signed import certificate
+from tests.waiting import until, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

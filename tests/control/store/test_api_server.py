@@ -11,7 +11,6 @@ from contextlib import aclosing
 
 import pytest
 from aiohttp import ClientSession, ClientTimeout, UnixConnector, web
-from steady_loops import SteadyAsyncio
 
 from juneau.control.api.resources import (
     Condition,
@@ -40,6 +39,7 @@ from juneau.control.store.interface import (
     UnknownPath,
 )
 from juneau.control.store.server import ApiServer
+from tests.steady_loops import SteadyAsyncio
 
 JUNEAU = "/apis/juneau.loutres.me/v1alpha1"
 PODS = "/api/v1/namespaces/red/pods"

@@ -14,9 +14,6 @@ from pathlib import Path
 import pytest
 import uvloop
 from aiohttp import web
-from measurements import effort, measure_seconds
-from steady_loops import SteadyAsyncio
-from waiting import until
 
 from juneau.control.api.resources import Vpc
 from juneau.control.store import dead_connections
@@ -25,6 +22,9 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.informer import Informer
 from juneau.linux import namespaces
 from juneau.node.linux.netns import in_new_thread
+from tests.measurements import effort, measure_seconds
+from tests.steady_loops import SteadyAsyncio
+from tests.waiting import until
 
 WAIT_TIMEOUT_S = 80
 """Less than the 90 s after which a silent watch ends anyway."""

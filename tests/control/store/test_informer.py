@@ -9,7 +9,6 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from store_connection import Connection
 
 from juneau.control.api.resources import (
     Namespace,
@@ -25,6 +24,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import StoreError
 from juneau.testing.network import Network
+from tests.control.store.store_connection import Connection
 
 KINDS = (Vpc, Subnet)
 

@@ -6,13 +6,13 @@ import asyncio
 
 from hypothesis import given
 from hypothesis import strategies as st
-from store_connection import Connection
 
 from juneau.control.api.resources import Namespace, ObjectMeta
 from juneau.control.api.watch_selectors import UNLABELLED, VPC_LABEL, Selector, label_of
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.testing.network import Network
+from tests.control.store.store_connection import Connection
 
 SELECTORS = {Namespace: (UNLABELLED, Selector(labels=frozenset("a")))}
 WRITES = st.lists(st.tuples(st.sampled_from("xyz"), st.sampled_from(["a", "b", "c", "", None])), max_size=5)

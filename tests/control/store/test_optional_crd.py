@@ -4,8 +4,6 @@ import asyncio
 import json
 
 import pytest
-from cluster_policies import manifest
-from waiting import until
 
 from juneau.control.api.discovery.crds import CUSTOM_KINDS
 from juneau.control.api.resources import ClusterNetworkPolicy
@@ -13,6 +11,8 @@ from juneau.control.store import informer
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import Refused, UnknownPath
+from tests.cluster_policies import manifest
+from tests.waiting import until
 
 
 class Server:

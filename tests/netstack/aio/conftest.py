@@ -10,9 +10,10 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from aio_backends import Backend, JuneauBackend, KernelBackend, Pair, Tls
-from self_signed import certificate
-from steady_loops import SteadyAsyncio, SteadyUvloop
+
+from tests.netstack.aio.aio_backends import Backend, JuneauBackend, KernelBackend, Pair, Tls
+from tests.self_signed import certificate
+from tests.steady_loops import SteadyAsyncio, SteadyUvloop
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -4,10 +4,10 @@ import asyncio
 import random
 
 import pytest
-from linked_stacks import two_stacks
-from waiting import until
 
 from juneau.netstack.aio import delayed_reset
+from tests.linked_stacks import two_stacks
+from tests.waiting import until
 
 DATA = random.Random(1).randbytes(5_000_000)
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from aio_backends import SERVER, Pair
-from virtual_loop import VirtualLoop, run
-
 from juneau.netstack.aio.transport import SMALL_PIECE
+from tests.netstack.aio.aio_backends import SERVER, Pair
+from tests.netstack.aio.virtual_loop import VirtualLoop, run
 
 ROUNDS = 6
 

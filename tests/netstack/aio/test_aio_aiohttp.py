@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Pair, Tls
 from aiohttp import web
+
+from tests.netstack.aio.aio_backends import SERVER, Pair, Tls
 
 
 async def hello(request: web.Request) -> web.Response:

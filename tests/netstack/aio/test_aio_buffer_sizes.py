@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from aio_backends import Pair
-from waiting import until
+
+from tests.netstack.aio.aio_backends import Pair
+from tests.waiting import until
 
 
 async def test_one_connection_can_have_smaller_buffers() -> None:

@@ -7,7 +7,8 @@ import errno
 from typing import Any
 
 import pytest
-from aio_backends import CLIENT, SERVER, Pair, Recorder
+
+from tests.netstack.aio.aio_backends import CLIENT, SERVER, Pair, Recorder
 
 NOBODY = "10.0.0.77"
 

@@ -8,10 +8,10 @@ import socket
 from typing import Any
 
 import pytest
-from aio_backends import CLIENT, SERVER, Backend, Pair
-from waiting import until
 
 from juneau.netstack.aio import datagram
+from tests.netstack.aio.aio_backends import CLIENT, SERVER, Backend, Pair
+from tests.waiting import until
 
 
 class Datagrams(asyncio.DatagramProtocol):

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Pair
-from virtual_loop import VirtualLoop, run
 
 from juneau.netstack.aio.driver import Driver
 from juneau.netstack.aio.io_scheduler import CONTENDED_FOR, LATE, Contention
 from juneau.netstack.aio.streams import StreamWriter
 from juneau.netstack.events import Readable
 from juneau.netstack.types import SECOND, Link, Micros, TxPacket
+from tests.netstack.aio.aio_backends import SERVER, Pair
+from tests.netstack.aio.virtual_loop import VirtualLoop, run
 
 PACKET = TxPacket("wire", b"x")
 

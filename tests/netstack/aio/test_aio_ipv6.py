@@ -9,9 +9,9 @@ from ipaddress import IPv6Address
 from typing import Any
 
 import pytest
-from aio_backends import CLIENT, SERVER, Pair
 
 from juneau.netstack.types import LOOPBACK_IPV6, parse_ip
+from tests.netstack.aio.aio_backends import CLIENT, SERVER, Pair
 
 SERVER6, CLIENT6 = "fd00::1", "fd00::2"
 

@@ -10,8 +10,6 @@ from contextlib import closing
 from ipaddress import ip_address
 
 import pytest
-from linked_stacks import Datagrams, two_stacks
-from self_signed import certificate
 
 from juneau.netstack.aio import EmulatedLink, Impairment, open_stack
 from juneau.netstack.limits import Limits
@@ -21,6 +19,8 @@ from juneau.netstack.types import SECOND, Endpoint, Misuse, parse_ip
 from juneau.testing.clock import VirtualClock
 from juneau.testing.network import Network
 from juneau.tunnel import Resolver
+from tests.linked_stacks import Datagrams, two_stacks
+from tests.self_signed import certificate
 
 FAR = "10.0.0.2"
 DURATIONS = [

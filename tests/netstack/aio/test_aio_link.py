@@ -7,14 +7,14 @@ import random
 import socket
 
 import pytest
-import virtual_loop
-from linked_stacks import Datagrams, queues, two_stacks
-from waiting import until
 
 from juneau.netstack.aio import EmulatedLink, Impairment, open_stack
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import Misuse
 from juneau.testing import packets
+from tests.linked_stacks import Datagrams, queues, two_stacks
+from tests.netstack.aio import virtual_loop
+from tests.waiting import until
 
 DATA = random.Random(1).randbytes(200_000)
 

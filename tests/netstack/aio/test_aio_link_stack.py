@@ -7,12 +7,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import ContextVar
 
 import pytest
-from linked_stacks import Datagrams, queues
-from waiting import until
 
 from juneau.netstack.aio import open_stack, start_tls
 from juneau.netstack.types import Misuse
 from juneau.testing import packets
+from tests.linked_stacks import Datagrams, queues
+from tests.waiting import until
 
 LOCAL = ["10.0.0.2", "fd00::2", "127.0.0.1", "127.9.9.9", "::1"]
 WHO = ContextVar("who", default="link")

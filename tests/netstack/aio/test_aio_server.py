@@ -9,8 +9,9 @@ import sys
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of, is_uvloop_kernel
-from waiting import until
+
+from tests.netstack.aio.aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of, is_uvloop_kernel
+from tests.waiting import until
 
 
 async def within(awaitable: Any, seconds: float = 10) -> Any:

@@ -8,11 +8,11 @@ import ssl
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of
-from waiting import until
 
 from juneau.netstack.aio import start_tls
 from juneau.netstack.limits import Limits
+from tests.netstack.aio.aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of
+from tests.waiting import until
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 NAME = {"server_hostname": "service.test"}

@@ -9,10 +9,18 @@ import socket
 from typing import Any
 
 import pytest
-from aio_backends import SERVER, Backend, Pair, Recorder, addr_of, is_reset, is_uvloop_kernel
-from waiting import until
 
 from juneau.netstack.limits import MIB, Limits
+from tests.netstack.aio.aio_backends import (
+    SERVER,
+    Backend,
+    Pair,
+    Recorder,
+    addr_of,
+    is_reset,
+    is_uvloop_kernel,
+)
+from tests.waiting import until
 
 
 async def within(awaitable: Any, seconds: float = 10) -> Any:

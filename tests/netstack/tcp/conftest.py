@@ -1,11 +1,6 @@
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from tcp_kit import ISS
+from tests.netstack.tcp.tcp_kit import ISS
 
 PAIRS = [(ISS[0], 5_000), *((iss, iss) for iss in ISS[1:]), (5_000, 2**32 - 2), (2**32 - 2, 5_000)]
 

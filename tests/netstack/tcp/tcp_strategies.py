@@ -6,10 +6,10 @@ import random
 from dataclasses import replace
 
 from hypothesis import strategies as st
-from tcp_kit import Link, WireModel
 
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND
+from tests.netstack.tcp.tcp_kit import Link, WireModel
 
 STREAM = random.Random(9).randbytes(400_000)
 

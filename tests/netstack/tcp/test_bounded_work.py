@@ -7,12 +7,12 @@ from typing import NamedTuple
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from line_counter import LineCounter
-from tcp_kit import MTU_1040, adjusted, established
 
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND
 from juneau.testing import packets
+from tests.line_counter import LineCounter
+from tests.netstack.tcp.tcp_kit import MTU_1040, adjusted, established
 
 SEGMENTS = 600
 """In flight when the attack begins, each sent on its own."""

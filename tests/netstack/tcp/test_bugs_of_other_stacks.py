@@ -6,7 +6,13 @@ import itertools
 import tracemalloc
 
 import pytest
-from tcp_kit import (
+
+from juneau.netstack.events import Closed, Readable
+from juneau.netstack.limits import Limits
+from juneau.netstack.tcp import State, TcpSettings
+from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Link
+from juneau.testing import packets
+from tests.netstack.tcp.tcp_kit import (
     MTU_1040,
     NO_TIMESTAMPS,
     OURS,
@@ -21,12 +27,6 @@ from tcp_kit import (
     established,
     read_all,
 )
-
-from juneau.netstack.events import Closed, Readable
-from juneau.netstack.limits import Limits
-from juneau.netstack.tcp import State, TcpSettings
-from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Link
-from juneau.testing import packets
 
 TSO = Link(mtu=1040, checksum_offload=True, tso=True)
 

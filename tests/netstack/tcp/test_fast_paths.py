@@ -9,13 +9,13 @@ from unittest import mock
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tcp_kit import Pair, WireModel
-from tcp_strategies import STREAM, links, options, wires
 
 from juneau.netstack.tcp import TcpSettings, table
 from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.types import MILLISECOND, SECOND, Link
+from tests.netstack.tcp.tcp_kit import Pair, WireModel
+from tests.netstack.tcp.tcp_strategies import STREAM, links, options, wires
 
 BULK = bytes(n * n % 251 for n in range(3_000_000))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from tcp_kit import MTU_1040, OURS, Host, Link, Peer, adjusted
 
 from juneau.netstack.events import Closed
 from juneau.netstack.limits import Limits
@@ -16,6 +15,7 @@ from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import FourTuple
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.testing import packets
+from tests.netstack.tcp.tcp_kit import MTU_1040, OURS, Host, Link, Peer, adjusted
 
 near = st.one_of(st.integers(-3, 3), st.integers(-3_000, 3_000), st.integers(0, 2**32 - 1))
 flags = st.one_of(

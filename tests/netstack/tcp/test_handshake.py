@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from tcp_kit import (
+
+from juneau.netstack.events import Accepted, Closed
+from juneau.netstack.limits import Limits
+from juneau.netstack.tcp import State, TcpConnection, TcpSettings
+from juneau.netstack.tcp.cookies import SynCookies
+from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, FourTuple, Misuse, Refused
+from juneau.netstack.wire.icmp import IcmpErrorKind
+from juneau.testing import packets
+from tests.netstack.tcp.tcp_kit import (
     NO_TIMESTAMPS,
     OURS,
     PLAIN,
@@ -20,14 +28,6 @@ from tcp_kit import (
     read_all,
     syn_sent,
 )
-
-from juneau.netstack.events import Accepted, Closed
-from juneau.netstack.limits import Limits
-from juneau.netstack.tcp import State, TcpConnection, TcpSettings
-from juneau.netstack.tcp.cookies import SynCookies
-from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, FourTuple, Misuse, Refused
-from juneau.netstack.wire.icmp import IcmpErrorKind
-from juneau.testing import packets
 
 
 def syn_ack(host, options=b"", **fields):

@@ -6,7 +6,6 @@ import gc
 import itertools
 
 import pytest
-from tcp_kit import MTU_1040, NO_TIMESTAMPS, PLAIN, Link, Pair, WireModel, adjusted, established
 
 from juneau.netstack.tcp import State, TcpConnection, TcpSettings
 from juneau.netstack.tcp.recovery.scoreboard import Scoreboard, SentSegment
@@ -15,6 +14,16 @@ from juneau.netstack.types import MILLISECOND, SECOND
 from juneau.testing import packets
 from juneau.testing.sim import SimNet
 from juneau.testing.wire import Impairment
+from tests.netstack.tcp.tcp_kit import (
+    MTU_1040,
+    NO_TIMESTAMPS,
+    PLAIN,
+    Link,
+    Pair,
+    WireModel,
+    adjusted,
+    established,
+)
 
 RTT = 20 * MILLISECOND
 OFFLOAD = Link(mtu=1040, checksum_offload=True, tso=True)
@@ -575,7 +584,7 @@ def test_a_closed_connection_leaves_no_reference_cycles():
 
 
 def test_close_before_the_syn_is_sent_sends_nothing():
-    from tcp_kit import OURS, THEIRS, Endpoint, Host
+    from tests.netstack.tcp.tcp_kit import OURS, THEIRS, Endpoint, Host
 
     host = Host(NO_TIMESTAMPS)
     conn = host.tcp.connect(THEIRS, local=Endpoint(OURS.ip, 0), path="p", now=host.now)

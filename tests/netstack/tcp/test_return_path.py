@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from tcp_kit import NO_TIMESTAMPS, OURS, THEIRS, Host, Peer, established
 
 from juneau.netstack.events import Closed
 from juneau.netstack.types import SECOND, CloseReason, Endpoint
+from tests.netstack.tcp.tcp_kit import NO_TIMESTAMPS, OURS, THEIRS, Host, Peer, established
 
 
 def paths(host: Host) -> list[object]:

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from tcp_kit import (
+
+from juneau.netstack.events import Accepted, Closed, Connected, Readable
+from juneau.netstack.tcp import State, TcpSettings
+from juneau.netstack.types import SECOND, CloseReason, Misuse
+from juneau.testing import packets
+from tests.netstack.tcp.tcp_kit import (
     NO_TIMESTAMPS,
     OURS,
     THEIRS,
@@ -16,11 +21,6 @@ from tcp_kit import (
     read_all,
     syn_sent,
 )
-
-from juneau.netstack.events import Accepted, Closed, Connected, Readable
-from juneau.netstack.tcp import State, TcpSettings
-from juneau.netstack.types import SECOND, CloseReason, Misuse
-from juneau.testing import packets
 
 # --- active open ---
 

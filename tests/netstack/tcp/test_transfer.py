@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tcp_kit import Pair, WireModel
-from tcp_strategies import STREAM, links, options, wires
 
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason
+from tests.netstack.tcp.tcp_kit import Pair, WireModel
+from tests.netstack.tcp.tcp_strategies import STREAM, links, options, wires
 
 isns = st.one_of(st.integers(0, 2**32 - 1), st.integers(2**32 - 3_000, 2**32 - 1))
 

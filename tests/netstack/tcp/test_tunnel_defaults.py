@@ -9,7 +9,6 @@ from dataclasses import fields, replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tcp_kit import NO_TIMESTAMPS, OURS, THEIRS, Host, Peer, adjusted, established, read_all, syn_sent
 
 from juneau.netstack.events import Closed
 from juneau.netstack.limits import KIB, MIB, Limits
@@ -18,6 +17,17 @@ from juneau.netstack.tunnel_defaults import tunnel_limits, tunnel_tcp
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Endpoint, Link
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.testing import packets
+from tests.netstack.tcp.tcp_kit import (
+    NO_TIMESTAMPS,
+    OURS,
+    THEIRS,
+    Host,
+    Peer,
+    adjusted,
+    established,
+    read_all,
+    syn_sent,
+)
 
 TUNNEL = tunnel_tcp(NO_TIMESTAMPS)
 

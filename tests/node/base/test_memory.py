@@ -10,8 +10,6 @@ import weakref
 from typing import Any
 
 import pytest
-from node_fakes import Three, node_of, view_of
-from waiting import until
 
 from bench.scale.fake_kernel import new_plane
 from juneau.node.base import python_gc_tuning
@@ -24,6 +22,8 @@ from juneau.node.base.python_gc_tuning import (
     rare_collections,
 )
 from juneau.packetplane import tc_filters
+from tests.node.node_fakes import Three, node_of, view_of
+from tests.waiting import until
 
 
 class Loop:

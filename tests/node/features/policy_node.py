@@ -3,14 +3,14 @@
 from contextlib import asynccontextmanager
 
 import yaml
-from node_fakes import entry, view_of
-from recording_plane import RecordingPlane
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.model.netpol.semantics import PolicyPod
 from juneau.node.features.network_policies import Peer
 from juneau.node.node import Node
+from tests.node.node_fakes import entry, view_of
+from tests.node.recording_plane import RecordingPlane
 
 VNI = 3
 """Of Subnet s1."""

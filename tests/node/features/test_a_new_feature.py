@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 import pytest
-from node_fakes import Three, nic, node_of
 
 from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.index import Groups
@@ -12,6 +11,7 @@ from juneau.node.features.base import Feature
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry
+from tests.node.node_fakes import Three, nic, node_of
 
 
 @dataclass(frozen=True)

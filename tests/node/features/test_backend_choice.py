@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from endpoint_objects import NODE, endpoint, ip, service, view_of
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
@@ -15,6 +14,7 @@ from juneau.model.ids import Protocol
 from juneau.node.features.registry import KINDS
 from juneau.node.features.services import service_entry
 from juneau.node.features.tracked_lookup import Lookup
+from tests.node.endpoint_objects import NODE, endpoint, ip, service, view_of
 
 WEB = service("web", "10.96.0.10")
 READY = {"ready": True, "serving": True, "terminating": False}

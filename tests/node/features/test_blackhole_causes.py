@@ -7,7 +7,6 @@ from ipaddress import IPv4Address
 from types import SimpleNamespace
 
 import pytest
-from endpoint_objects import GUEST, TABLES, pod, view_of
 
 from juneau.control.api import resources as res
 from juneau.model.cluster import Attachment
@@ -15,6 +14,7 @@ from juneau.node.features import nat_gateway_allowlists, routes, transit
 from juneau.node.features.causes import Cause, Reason
 from juneau.node.features.causes.explain_route_lookup import obstacle
 from juneau.node.features.causes.traced_packet import TracedPacket
+from tests.node.endpoint_objects import GUEST, TABLES, pod, view_of
 
 CLIENT = pod("client", GUEST, str(GUEST.cidr[10]))
 SERVER, CIDR = IPv4Address("44.1.0.1"), "44.1.0.0/16"

@@ -2,9 +2,6 @@
 
 from ipaddress import IPv4Address
 
-from node_fakes import entry, nic
-from policy_node import VNI, node_with, peer, policy
-
 from juneau.model.cluster import NatSource
 from juneau.model.netpol.semantics import Direction
 from juneau.node.base.object_warnings import REPEAT_S
@@ -16,6 +13,8 @@ from juneau.node.process.denial_events import (
     DenialEvents,
 )
 from juneau.packetplane.flows.denials import Denial
+from tests.node.features.policy_node import VNI, node_with, peer, policy
+from tests.node.node_fakes import entry, nic
 
 CIDR = entry(VNI).cidr
 OUTSIDE = IPv4Address("203.0.113.7")

@@ -10,29 +10,8 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from endpoint_objects import (
-    DEFAULT,
-    GUEST,
-    NETWORK,
-    NODE,
-    SHOP,
-    SHOP_DB,
-    SHOP_SOURCE,
-    TABLES,
-    VPCS,
-    backends,
-    endpoint,
-    ip,
-    of_pod,
-    pod,
-    service,
-    subnet,
-    view_of,
-)
 from hypothesis import given
 from hypothesis import strategies as st
-from node_fakes import calls_of_changes
-from recording_plane import RecordingPlane
 
 from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.cluster import (
@@ -59,6 +38,27 @@ from juneau.node.node import Node
 from juneau.node.observe import vpc_endpoint_traffic
 from juneau.packetplane import Backend, Nic, PlaneError
 from juneau.packetplane.types import HOST_LINK_ADDRESS, HOST_NAT_SOURCE
+from tests.node.endpoint_objects import (
+    DEFAULT,
+    GUEST,
+    NETWORK,
+    NODE,
+    SHOP,
+    SHOP_DB,
+    SHOP_SOURCE,
+    TABLES,
+    VPCS,
+    backends,
+    endpoint,
+    ip,
+    of_pod,
+    pod,
+    service,
+    subnet,
+    view_of,
+)
+from tests.node.node_fakes import calls_of_changes
+from tests.node.recording_plane import RecordingPlane
 
 IN_DEFAULT, IN_SHOP, IN_SHOP_DB = TenantId(1, 1), TenantId(5, 50), TenantId(5, 51)
 WEB = service("web", "10.96.0.10")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from node_fakes import Three, node_of, view_of
 
 from bench.scale.fake_kernel import new_plane
 from juneau.packetplane import PlaneError
+from tests.node.node_fakes import Three, node_of, view_of
 
 
 async def test_a_nearly_full_map_is_reported_once(maps, caplog):

@@ -12,12 +12,9 @@ from functools import partial
 from ipaddress import IPv4Address
 from typing import Any
 
-import plane_objects as objects
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from node_fakes import GATEWAY, SERVICE, Three, counting, entry, nic, node_of, spec_of, view_of, vip, writes
-from plane_features import Features
 
 from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.cluster import ClusterView, Pod, Service, Subnet, Vpc
@@ -33,6 +30,21 @@ from juneau.packetplane.plane import PacketPlane
 from juneau.services import BindError
 from juneau.services.runtime.service_host import desired_bindings
 from juneau.testing import packets
+from tests import plane_objects as objects
+from tests.node.node_fakes import (
+    GATEWAY,
+    SERVICE,
+    Three,
+    counting,
+    entry,
+    nic,
+    node_of,
+    spec_of,
+    view_of,
+    vip,
+    writes,
+)
+from tests.plane_features import Features
 
 CLUSTER_IP = IPv4Address("10.96.0.10")
 

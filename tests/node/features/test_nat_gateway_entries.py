@@ -4,8 +4,6 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
-from node_fakes import view_of
-from recording_plane import RecordingPlane
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
@@ -26,6 +24,8 @@ from juneau.node.features.nat_gateway_allowlists import Gateway, Gateways
 from juneau.node.node import Node
 from juneau.packetplane import RouteType
 from juneau.packetplane.bpf import abi
+from tests.node.node_fakes import view_of
+from tests.node.recording_plane import RecordingPlane
 
 A, N = IPv4Address, IPv4Network
 API = Service(*API_SERVER, cluster_ip=A("10.96.0.1"))

@@ -4,7 +4,6 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
-from node_fakes import counting, nic, view_of, writes
 
 from bench.scale.fake_kernel import new_plane
 from juneau.model.cluster import Machine, Service
@@ -17,6 +16,7 @@ from juneau.node.linux import host_link, host_network, node_address_sets
 from juneau.node.linux.nftables import Rules
 from juneau.node.node import Node
 from juneau.packetplane.bpf import abi
+from tests.node.node_fakes import counting, nic, view_of, writes
 
 
 def machine(number):

@@ -4,11 +4,7 @@ import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Network
 
-import node_view
 import pytest
-from large_policies import exceptions, resource
-from node_fakes import calls_of_changes, nic
-from policy_node import FROM_DB, VNI, node_with, peer, policy
 
 from juneau.base import time_slices
 from juneau.control.api import resources as res
@@ -20,6 +16,10 @@ from juneau.node.features import network_policies
 from juneau.node.features.network_policies import Peer
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
+from tests import node_view
+from tests.large_policies import exceptions, resource
+from tests.node.features.policy_node import FROM_DB, VNI, node_with, peer, policy
+from tests.node.node_fakes import calls_of_changes, nic
 
 WEB = nic(VNI, 10)
 

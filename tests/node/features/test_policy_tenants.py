@@ -5,10 +5,6 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
-from large_policies import ports, resource
-from node_fakes import entry, nic, view_of
-from recording_plane import RecordingPlane
-from waiting import until
 
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.model.cluster import (
@@ -30,6 +26,10 @@ from juneau.node.features.network_policies import Peer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi, abi_policy
+from tests.large_policies import ports, resource
+from tests.node.node_fakes import entry, nic, view_of
+from tests.node.recording_plane import RecordingPlane
+from tests.waiting import until
 
 PLACES = {"ada": ("s0", TenantId(1, 2)), "bob": ("s1", TenantId(2, 3))}
 """By namespace. They are in the Vpcs a and b."""

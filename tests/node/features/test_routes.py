@@ -9,11 +9,8 @@ from random import Random
 from typing import Any, cast
 
 import pytest
-from endpoint_objects import GUEST, SHOP, SHOP_DB, TABLES, backends, of_pod, pod, service, view_of
 from hypothesis import given
 from hypothesis import strategies as st
-from node_fakes import calls_of_changes
-from recording_plane import RecordingPlane
 
 from bench.scale.fake_kernel import DictMap, new_plane
 from juneau.model.cluster import (
@@ -34,6 +31,9 @@ from juneau.packetplane.bpf import abi
 from juneau.services.dns import names
 from juneau.services.dns.cluster_zone import Zone
 from juneau.services.dns.message import Type
+from tests.node.endpoint_objects import GUEST, SHOP, SHOP_DB, TABLES, backends, of_pod, pod, service, view_of
+from tests.node.node_fakes import calls_of_changes
+from tests.node.recording_plane import RecordingPlane
 
 SERVICES = IPv4Network("10.96.0.0/12")
 HOLE, WIDE, POOL = (IPv4Network(cidr) for cidr in ("10.99.0.0/24", "10.0.0.0/8", "10.80.255.0/28"))

@@ -8,10 +8,8 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
-from endpoint_objects import GUEST, SHOP, VPCS, endpoint, ip, of_pod, pod, service, view_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from node_fakes import counting, writes
 
 from bench.scale.fake_kernel import new_plane
 from juneau.base.asyncio_helpers import until
@@ -24,6 +22,8 @@ from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.maps import entry_ownership, reconciler
+from tests.node.endpoint_objects import GUEST, SHOP, VPCS, endpoint, ip, of_pod, pod, service, view_of
+from tests.node.node_fakes import counting, writes
 
 OPEN_GUEST = Vpc("guest", 6, consume=True)
 LARGE, SMALL = ip("10.96.0.1"), ip("10.96.0.2")

@@ -13,7 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from waiting import WAIT_TIMEOUT_S
 
 from juneau.lab.network import namespaces
 from juneau.model.cluster import ClusterView, Machine
@@ -22,6 +21,7 @@ from juneau.node.linux import host_link
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneSettings
+from tests.waiting import WAIT_TIMEOUT_S
 
 LINK = "jhtest"
 MTU = 1450

@@ -10,7 +10,16 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from host_link_topology import (
+
+from juneau.model.cluster import ClusterView, Machine
+from juneau.model.ids import Mac
+from juneau.node.linux import host_link, underlay_firewall
+from juneau.node.linux.host_network import HostNetwork
+from juneau.node.linux.netns import run_inside
+from juneau.node.process import doctor
+from juneau.node.workers.daemon import egress_rules
+from juneau.packetplane import PlaneError, PlaneSettings
+from tests.node.linux.host_link_topology import (
     LINK,
     MTU,
     NODE,
@@ -21,18 +30,9 @@ from host_link_topology import (
     arrives,
     run,
 )
-from host_link_topology import connected as connected
-from host_link_topology import world as world
-from refusing_nft import refuse
-
-from juneau.model.cluster import ClusterView, Machine
-from juneau.model.ids import Mac
-from juneau.node.linux import host_link, underlay_firewall
-from juneau.node.linux.host_network import HostNetwork
-from juneau.node.linux.netns import run_inside
-from juneau.node.process import doctor
-from juneau.node.workers.daemon import egress_rules
-from juneau.packetplane import PlaneError, PlaneSettings
+from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import world as world
+from tests.refusing_nft import refuse
 
 pytestmark = pytest.mark.root
 

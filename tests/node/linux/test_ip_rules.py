@@ -7,12 +7,12 @@ import socket
 from ipaddress import IPv4Network
 
 import pytest
-from host_link_topology import LINK, NODE, POOL, PORT, SERVER, arrives
-from host_link_topology import connected as connected
-from host_link_topology import world as world
 
 from juneau.node.linux import host_link
 from juneau.node.linux.netns import run_inside
+from tests.node.linux.host_link_topology import LINK, NODE, POOL, PORT, SERVER, arrives
+from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import world as world
 
 pytestmark = pytest.mark.root
 

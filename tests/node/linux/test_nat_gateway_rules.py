@@ -4,15 +4,15 @@ import socket
 from types import SimpleNamespace
 
 import pytest
-from host_link_topology import NODE, OTHER_NODE, POOL, PORT, SERVER, SOURCE, arrives
-from host_link_topology import connected as connected
-from host_link_topology import network as network
-from host_link_topology import world as world
-from waiting import until
 
 from juneau.model.cluster import ClusterView
 from juneau.node.linux import host_link, nat_gateway_rules, probe_routes
 from juneau.node.linux.netns import run_inside
+from tests.node.linux.host_link_topology import NODE, OTHER_NODE, POOL, PORT, SERVER, SOURCE, arrives
+from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import network as network
+from tests.node.linux.host_link_topology import world as world
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 

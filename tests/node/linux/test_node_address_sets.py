@@ -5,9 +5,6 @@ from ipaddress import IPv4Address
 from types import SimpleNamespace
 
 import pytest
-from host_link_topology import LINK
-from host_link_topology import connected as connected
-from host_link_topology import world as world
 
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
@@ -15,6 +12,9 @@ from juneau.node.linux import host_link, nat_gateway_rules, underlay_firewall
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.nftables import Rules
 from juneau.packetplane import PlaneSettings
+from tests.node.linux.host_link_topology import LINK
+from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import world as world
 
 pytestmark = pytest.mark.root
 

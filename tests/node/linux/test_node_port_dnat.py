@@ -10,10 +10,6 @@ from ipaddress import IPv4Address
 from itertools import repeat
 
 import pytest
-from host_link_topology import NODE, SERVER
-from host_link_topology import connected as connected
-from host_link_topology import world as world
-from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.linux import netlink_dumps
 from juneau.node.features import node_port_dnat
@@ -21,6 +17,10 @@ from juneau.node.features.node_port_dnat import Dnat
 from juneau.node.features.node_ports import BALANCER_PORTS, NodePortSpec, Port
 from juneau.node.linux import conntrack, host_link, nft_elements, nftables, node_port_rules, underlay_firewall
 from juneau.node.linux.netns import run_inside
+from tests.node.linux.host_link_topology import NODE, SERVER
+from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import world as world
+from tests.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.root
 

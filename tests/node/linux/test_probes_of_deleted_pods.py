@@ -6,13 +6,13 @@ from ipaddress import IPv4Address
 from types import SimpleNamespace
 
 import pytest
-from host_link_topology import LINK, SERVER, run
-from host_link_topology import connected as connected
-from host_link_topology import network as network
-from host_link_topology import world as world
-from waiting import WAIT_TIMEOUT_S, until
 
 from juneau.node.linux.netns import run_inside
+from tests.node.linux.host_link_topology import LINK, SERVER, run
+from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import network as network
+from tests.node.linux.host_link_topology import world as world
+from tests.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.root
 

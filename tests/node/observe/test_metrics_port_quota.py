@@ -9,11 +9,11 @@ from contextlib import ExitStack
 from unittest.mock import MagicMock
 
 import pytest
-from ports import reserved_port
-from waiting import WAIT_TIMEOUT_S
 
 from juneau.control.http_connection_limits import CONNECTIONS
 from juneau.node.observe.control_socket import ControlSocket
+from tests.ports import reserved_port
+from tests.waiting import WAIT_TIMEOUT_S
 
 
 @pytest.fixture

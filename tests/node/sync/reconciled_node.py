@@ -7,9 +7,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast
 
-from recording_plane import RecordingPlane
-from waiting import until
-
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
@@ -20,6 +17,8 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
+from tests.node.recording_plane import RecordingPlane
+from tests.waiting import until
 
 SLICE = """
 apiVersion: discovery.k8s.io/v1

@@ -5,13 +5,13 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from scraped_metrics import total
 
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import EndpointSlice, Key, Service
 from juneau.node.observe.metrics import written
 from juneau.node.sync import programming_latency
 from juneau.node.sync.programming_latency import TRIGGER_TIME, TimedQueue
+from tests.scraped_metrics import total
 
 
 @pytest.fixture

@@ -7,10 +7,6 @@ from contextlib import suppress
 from ipaddress import IPv4Address
 from typing import Any, cast
 
-from manifest_text import service, subnet, vpc
-from recording_plane import RecordingPlane
-from waiting import until
-
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
@@ -25,6 +21,9 @@ from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.policy import check_address
 from juneau.services.proxy.settings import ProxySettings
+from tests.manifest_text import service, subnet, vpc
+from tests.node.recording_plane import RecordingPlane
+from tests.waiting import until
 
 OBJECTS = (
     vpc("unused", "{endpointPool: {cidrs: [10.71.0.0/28]}}"),

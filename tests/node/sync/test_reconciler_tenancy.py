@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import yaml
-from manifest_text import service, subnet, vpc
-from reconciled_node import SLICE, world
-from waiting import until
 
 from juneau.control.api.resources import EndpointSlice
+from tests.manifest_text import service, subnet, vpc
+from tests.node.sync.reconciled_node import SLICE, world
+from tests.waiting import until
 
 BLUE = "{service: {consume: true}%s}"
 TEAM = ", allowedNamespaces: {matchLabels: {team: blue}}"

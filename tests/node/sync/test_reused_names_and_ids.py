@@ -11,9 +11,6 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from manifest_text import service, subnet, vpc
-from recording_plane import RecordingPlane
-from waiting import until
 
 from juneau.base import time_slices
 from juneau.control import manifest_reader
@@ -27,6 +24,9 @@ from juneau.node.sync.reconciler import NodeReconciler, _NotYet
 from juneau.packetplane import Nic, ReturnPath
 from juneau.services import VirtualService, VpcService
 from juneau.testing import packets
+from tests.manifest_text import service, subnet, vpc
+from tests.node.recording_plane import RecordingPlane
+from tests.waiting import until
 
 
 class LaggingStore:

@@ -16,7 +16,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from prometheus_client import core
 from prometheus_client.parser import text_string_to_metric_families
-from worker_sessions import sessions
 
 from juneau.node.observe.package_metrics_text import written
 from juneau.node.workers import messages
@@ -25,6 +24,7 @@ from juneau.node.workers.daemon.metrics_reader import MetricsReader
 from juneau.node.workers.package_metrics import SUFFIXES, Quota, checked
 from juneau.node.workers.services.metrics_collector import MetricsCollector, collect
 from juneau.node.workers.settings import Shard
+from tests.node.workers.worker_sessions import sessions
 
 OURS = {"package": "shop", "worker": "1"}
 GOOD = [("family", "good", "gauge", "Help."), ("sample", "good", {}, 1)]

@@ -7,10 +7,10 @@ import signal
 import threading
 
 import pytest
-from waiting import until
 
 from juneau.linux import namespaces
 from juneau.node.workers.daemon.child_process import ChildProcess
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from unittest.mock import MagicMock, Mock, call
 
 import pytest
-from null_plane import NullPlane
 
 from juneau.linux import namespaces
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
@@ -22,6 +21,7 @@ from juneau.node.workers.services import sandbox
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import Registry
+from tests.null_plane import NullPlane
 
 MAC = Mac(bytes(6))
 CIDR = IPv4Network("10.80.0.0/24")

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from node_fakes import view_of
-
 from juneau.model.pod_identity import PodIdentity
 from juneau.node.workers.services.process import MOST_DEFERRED_BYTES, PodPaths
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.dispatcher import Dispatcher
+from tests.node.node_fakes import view_of
 
 POD = PodIdentity("shop", "db-0", "uid-1", "db", "node")
 

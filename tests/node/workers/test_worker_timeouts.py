@@ -14,10 +14,10 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from waiting import WAIT_TIMEOUT_S, wait_until
 
 from juneau.node.workers import cpu_aware_timeouts, heartbeat, messages
 from juneau.node.workers.daemon.service_process_handle import Connection, ProcessHandle
+from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 @pytest.fixture

@@ -16,7 +16,6 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from waiting import WAIT_TIMEOUT_S
 
 from juneau.packetplane import PlaneError, PlaneSettings
 from juneau.packetplane.bpf import (
@@ -30,6 +29,7 @@ from juneau.packetplane.bpf import (
 )
 from juneau.packetplane.bpf.compiled_program_format import CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import MapInfo
+from tests.waiting import WAIT_TIMEOUT_S
 
 RETURN_0 = bytes.fromhex("b7000000000000009500000000000000")
 RETURN_NOTHING = bytes.fromhex("9500000000000000")

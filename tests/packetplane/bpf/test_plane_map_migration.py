@@ -7,10 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from ipaddress import IPv4Address
 
-import plane_objects as objects
 import pytest
-from plane_endpoints import PORT, TARGET, echo, flows, hello, running, say
-from plane_harness import new_settings, world
 
 from juneau.model.ids import TenantId
 from juneau.packetplane import (
@@ -19,6 +16,9 @@ from juneau.packetplane import (
 )
 from juneau.packetplane.bpf import abi, bpffs
 from juneau.packetplane.bpf.maps import BpfMap, MapInfo, map_info, possible_cpus
+from tests import plane_objects as objects
+from tests.packetplane.plane_endpoints import PORT, TARGET, echo, flows, hello, running, say
+from tests.packetplane.plane_harness import new_settings, world
 
 pytestmark = pytest.mark.root
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest
-from measurements import measure
 
 from e2e.kernels import verifier
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import bpffs, btf, loader, prog_load
+from tests.measurements import measure
 
 pytestmark = pytest.mark.root
 

@@ -13,10 +13,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address
 from itertools import product
 
-import plane_objects as objects
 import pytest
-from measurements import measure
-from plane_harness import PYTHON, PlaneHarness, Pod, within, world
 
 from juneau.model.ids import TenantId
 from juneau.netstack.aio import AsyncStack
@@ -28,6 +25,9 @@ from juneau.packetplane.bpf import abi, prog_load
 from juneau.packetplane.bpf.maps import BpfMap, MapInfo, create_map
 from juneau.packetplane.flows import expired_flow_gc
 from juneau.packetplane.maps import pinned_map_readers
+from tests import plane_objects as objects
+from tests.measurements import measure
+from tests.packetplane.plane_harness import PYTHON, PlaneHarness, Pod, within, world
 
 pytestmark = pytest.mark.root
 

@@ -8,7 +8,6 @@ from ipaddress import IPv4Address
 from struct import pack
 
 import pytest
-from dispatcher_rig import ONE, OTHER, PACKET, FakeStack, Rig, feed, frame
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +17,7 @@ from juneau.netstack.wire import vnet
 from juneau.netstack.wire.checksum import checksum
 from juneau.node.stacks import Stacks
 from juneau.packetplane.bpf.abi import REJECT_TAG, STAMP_TAG, Stamp
+from tests.packetplane.io.dispatcher_rig import ONE, OTHER, PACKET, FakeStack, Rig, feed, frame
 
 
 class BrokenStack(FakeStack):

@@ -12,7 +12,6 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
-from dispatcher_rig import ONE, OTHER, Rig, feed, frame
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +24,7 @@ from juneau.netstack.wire.checksum import checksum
 from juneau.packetplane.io import dispatcher
 from juneau.services.limits import UdpLimits
 from juneau.services.udp_handler_runner import DatagramBinding
+from tests.packetplane.io.dispatcher_rig import ONE, OTHER, Rig, feed, frame
 
 POD, SERVICE = parse_ip("10.80.0.10"), parse_ip("10.80.0.2")
 IP_AT, PAYLOAD_AT = 24, 52

@@ -6,15 +6,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from ipaddress import IPv4Address
 
-import plane_objects as objects
 import pytest
-from plane_features import Features
 
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Bound, Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
+from tests import plane_objects as objects
+from tests.plane_features import Features
 
 POD_MAC, VIP_MAC = (Mac(bytes([2, 0, 0, 0, 0, n])) for n in (2, 3))
 ONE, OTHER = TenantId(7, 1), TenantId(8, 0x10001)

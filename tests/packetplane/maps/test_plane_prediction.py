@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network
 from itertools import product
 
-import plane_objects as objects
 import pytest
-from plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
-from plane_prog_run import Counting, opening
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.packet_dry_run import TracePacket
+from tests import plane_objects as objects
+from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
+from tests.packetplane.plane_prog_run import Counting, opening
 
 pytestmark = pytest.mark.root
 

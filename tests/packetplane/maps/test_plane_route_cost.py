@@ -9,13 +9,13 @@ from pathlib import Path
 from statistics import median
 from time import perf_counter_ns
 
-import plane_objects as objects
 import pytest
-from measurements import effort, measure
-from plane_harness import Pod, world
 
 from juneau.model.ids import TenantId
 from juneau.node.linux.netns import run_inside
+from tests import plane_objects as objects
+from tests.measurements import effort, measure
+from tests.packetplane.plane_harness import Pod, world
 
 pytestmark = pytest.mark.root
 

@@ -7,13 +7,9 @@ from itertools import product
 from random import Random
 from types import SimpleNamespace
 
-import plane_objects as objects
 import pytest
-from cluster_policies import ALL_PODS, ANYWHERE, KUBE_DNS, app, converted, egress, ingress, manifest, tcp
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from plane_harness import VIP_MAC, world
-from plane_policies import DENY_EGRESS, TCP, UDP, Flow, Policies, frame_to, reset, send, transport
 
 from juneau.model.cluster import Machine, SliceAddress
 from juneau.model.ids import DEFAULT_VPC_ID, ServiceSpec, TenantId, VirtualAddr
@@ -33,6 +29,30 @@ from juneau.node.linux import node_port_rules
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.flows.denials import read_denials
+from tests import plane_objects as objects
+from tests.cluster_policies import (
+    ALL_PODS,
+    ANYWHERE,
+    KUBE_DNS,
+    app,
+    converted,
+    egress,
+    ingress,
+    manifest,
+    tcp,
+)
+from tests.packetplane.plane_harness import VIP_MAC, world
+from tests.packetplane.plane_policies import (
+    DENY_EGRESS,
+    TCP,
+    UDP,
+    Flow,
+    Policies,
+    frame_to,
+    reset,
+    send,
+    transport,
+)
 
 pytestmark = pytest.mark.root
 

@@ -3,12 +3,12 @@
 import time
 
 import pytest
-from plane_harness import world
-from plane_policies import DENY_EGRESS, UDP, Policies, frame_to, send, transport
 
 from juneau.model.ids import TenantId
 from juneau.packetplane.bpf import prog_load
 from juneau.packetplane.flows.denials import read_denials
+from tests.packetplane.plane_harness import world
+from tests.packetplane.plane_policies import DENY_EGRESS, UDP, Policies, frame_to, send, transport
 
 pytestmark = pytest.mark.root
 

@@ -9,15 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from ipaddress import IPv4Address
 
-import plane_objects as objects
 import pytest
-from plane_harness import Pod
-from plane_policies import DENY_INGRESS, UDP, Policies, frame_to, new_port, reset, transport
-from plane_two_nodes import ONE, TWO, cluster
-from waiting import wait_until
 
 from juneau.linux.namespaces import set_netns
 from juneau.packetplane.flows.denials import read_denials
+from tests import plane_objects as objects
+from tests.packetplane.plane_harness import Pod
+from tests.packetplane.plane_policies import DENY_INGRESS, UDP, Policies, frame_to, new_port, reset, transport
+from tests.packetplane.plane_two_nodes import ONE, TWO, cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

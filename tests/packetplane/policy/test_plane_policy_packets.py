@@ -7,11 +7,23 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from struct import pack
 
-import plane_objects as objects
 import pytest
-from frames import ipv4
-from plane_harness import GATEWAY_MAC, VIP_MAC, PlaneHarness, Pod, world
-from plane_policies import (
+
+from juneau.model import policy
+from juneau.model.ids import DEFAULT_VPC_ID, ServiceSpec, TenantId, VirtualAddr
+from juneau.model.netpol.semantics import Direction
+from juneau.node.features.nat_gateway_allowlists import Gateway
+from juneau.packetplane import (
+    PlaneError,
+)
+from juneau.packetplane.bpf import abi, abi_policy
+from juneau.packetplane.flows import flow_counts
+from juneau.packetplane.flows.denials import read_denials
+from juneau.packetplane.maps.packet_dry_run import TracePacket
+from tests import plane_objects as objects
+from tests.packetplane.frames import ipv4
+from tests.packetplane.plane_harness import GATEWAY_MAC, VIP_MAC, PlaneHarness, Pod, world
+from tests.packetplane.plane_policies import (
     ACK,
     DENY_EGRESS,
     DENY_INGRESS,
@@ -29,19 +41,7 @@ from plane_policies import (
     send,
     transport,
 )
-from waiting import wait_until
-
-from juneau.model import policy
-from juneau.model.ids import DEFAULT_VPC_ID, ServiceSpec, TenantId, VirtualAddr
-from juneau.model.netpol.semantics import Direction
-from juneau.node.features.nat_gateway_allowlists import Gateway
-from juneau.packetplane import (
-    PlaneError,
-)
-from juneau.packetplane.bpf import abi, abi_policy
-from juneau.packetplane.flows import flow_counts
-from juneau.packetplane.flows.denials import read_denials
-from juneau.packetplane.maps.packet_dry_run import TracePacket
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 from ipaddress import IPv4Address, ip_address, ip_network
 from itertools import product
 
-import plane_objects as objects
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from plane_harness import world
-from plane_policies import ACK, ICMP, SYN, TCP, UDP, Flow, Policies, reset
 
 from juneau.model.ids import TenantId
+from tests import plane_objects as objects
+from tests.packetplane.plane_harness import world
+from tests.packetplane.plane_policies import ACK, ICMP, SYN, TCP, UDP, Flow, Policies, reset
 
 pytestmark = pytest.mark.root
 

@@ -6,9 +6,8 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 from typing import Final
 
-from dns_cluster import SUFFIX, VIEW, pod, service
-
 from juneau.model.cluster import DnsRecord, DnsZone, EndpointSlice, Item, SliceAddress, VpcEndpoint
+from tests.services.dns.dns_cluster import SUFFIX, VIEW, pod, service
 
 NAMES: Final = (
     *(f"{name}.default.{SUFFIX}" for name in ("web", "db", "given", "eager", "new", "db-0.db")),

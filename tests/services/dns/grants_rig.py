@@ -6,8 +6,6 @@ from ipaddress import IPv4Address
 import dns.message
 import dns.rcode
 import pytest
-from dns_cluster import ALPHA, VIEW, changed, read
-from upstream import reply_to, upstream
 
 from bench.scale.fake_kernel import DictMap
 from juneau.model import virtual_service_settings
@@ -18,6 +16,8 @@ from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.services.dns.message import parse_query
 from juneau.services.dns.resolver import Resolver
 from juneau.services.dns.settings import DnsSettings, ResolverSettings
+from tests.services.dns.dns_cluster import ALPHA, VIEW, changed, read
+from tests.services.dns.upstream import reply_to, upstream
 
 RULE, ADDRESS, OTHER = 7, "11.0.0.1", "11.0.0.2"
 WWW = "www.example.com."

@@ -2,20 +2,15 @@
 
 import asyncio
 import shutil
-import sys
 from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 from ipaddress import IPv4Address
-from pathlib import Path
 from struct import pack
 from types import SimpleNamespace
 
 import dns.message
 import pytest
-from dns_cluster import ALPHA, BARE, BETA, VIEW, changed
-from null_plane import NullPlane
-from upstream import reply_to
 
 from juneau.netstack.aio import monotonic_us
 from juneau.netstack.wire.checksum import checksum
@@ -24,11 +19,12 @@ from juneau.packetplane import PlaneSettings, ReturnPath
 from juneau.packetplane.bpf import loader
 from juneau.services.dns import kernel_cache, resolver, service
 from juneau.services.dns.upstream_replies import build_upstream_query, parse_reply
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "packetplane"))
-import plane_prog_run
-from frames import ethernet, ipv4
-from plane_harness import GATEWAY_MAC, world
+from tests.null_plane import NullPlane
+from tests.packetplane import plane_prog_run
+from tests.packetplane.frames import ethernet, ipv4
+from tests.packetplane.plane_harness import GATEWAY_MAC, world
+from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, VIEW, changed
+from tests.services.dns.upstream import reply_to
 
 CLIENT, SERVER = "10.80.0.10", "10.80.0.2"
 TENANTS = (ALPHA, BETA, BARE)

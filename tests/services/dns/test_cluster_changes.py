@@ -13,11 +13,8 @@ from typing import Any, Final, cast
 
 import dns.message
 import pytest
-from dns_changes import ITEMS, NAMES, WEB
-from dns_cluster import ALPHA, BARE, BETA, VIEW, changed, rows
 from hypothesis import given
 from hypothesis import strategies as st
-from null_plane import NullPlane
 
 from juneau.model.cluster import (
     ClusterView,
@@ -29,6 +26,9 @@ from juneau.services.dns import resolver as resolver_module
 from juneau.services.dns.resolver import Resolver
 from juneau.services.dns.service import DnsService
 from juneau.services.dns.settings import ResolverSettings
+from tests.null_plane import NullPlane
+from tests.services.dns.dns_changes import ITEMS, NAMES, WEB
+from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, VIEW, changed, rows
 
 TENANTS: Final = (ALPHA, BETA, BARE)
 QUERIES: Final = {

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sys
-from pathlib import Path
 
 import pytest
-from dns_cluster import ALPHA, SUFFIX, VIEW, changed
-from zone_table import NODATA, TABLE
 
 from juneau.node.node import Node
 from juneau.services.dns.service import DnsService
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "packetplane"))
-from plane_harness import Pod, world
+from tests.packetplane.plane_harness import Pod, world
+from tests.services.dns.dns_cluster import ALPHA, SUFFIX, VIEW, changed
+from tests.services.dns.zone_table import NODATA, TABLE
 
 pytestmark = pytest.mark.root
 

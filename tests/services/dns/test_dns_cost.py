@@ -9,7 +9,6 @@ from types import FrameType
 from typing import Any
 
 import dns.message
-from service_fakes import FakeMaps, subnet, view
 
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
@@ -17,6 +16,7 @@ from juneau.netstack.types import Link, TxPacket
 from juneau.services import Registry, ServiceHost
 from juneau.services.dns.service import DnsService
 from juneau.testing.packets import udp
+from tests.services.service_fakes import FakeMaps, subnet, view
 
 CLIENTS, QUERIES = 4, 64
 MOST_CALLS = 15

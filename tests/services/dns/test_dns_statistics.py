@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import dns.message
 import pytest
-from dns_cluster import ALPHA, BETA, VIEW, DnsCluster
-from scraped_metrics import total
-from upstream import reply_to, upstream
 
 from juneau.node.observe.metrics import written
+from tests.scraped_metrics import total
+from tests.services.dns.dns_cluster import ALPHA, BETA, VIEW, DnsCluster
+from tests.services.dns.upstream import reply_to, upstream
 
 LOCAL = "dns-version.cluster.local."
 

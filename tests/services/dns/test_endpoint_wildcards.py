@@ -6,12 +6,12 @@ from ipaddress import IPv4Address
 import dns.name
 import dns.rcode
 import pytest
-from dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed
 from hypothesis import given
 from hypothesis import strategies as st
-from upstream import reply_to, upstream
 
 from juneau.model.cluster import DnsRecord, DnsZone, VpcEndpoint
+from tests.services.dns.dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed
+from tests.services.dns.upstream import reply_to, upstream
 
 BY_RECORD = "10.80.0.5"
 WIDE = "10.80.255.2"

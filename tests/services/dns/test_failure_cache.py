@@ -7,11 +7,11 @@ from dataclasses import replace
 import dns.flags
 import dns.rcode
 import pytest
-from dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed
-from upstream import reply_to, upstream
 
 from juneau.services.dns.settings import Upstream
 from juneau.services.dns.upstream_cache import FAILURES_PER_VPC, CacheKey, FailureCache, UpstreamConfig
+from tests.services.dns.dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed
+from tests.services.dns.upstream import reply_to, upstream
 
 WWW = "www.example.com."
 

@@ -15,11 +15,8 @@ import dns.flags
 import dns.message
 import dns.rcode
 import pytest
-from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, read, rows
 from hypothesis import given
 from hypothesis import strategies as st
-from upstream import reply_to, upstream
-from waiting import until
 
 from juneau.netstack.types import Malformed
 from juneau.services.dns import forwarder, names
@@ -29,6 +26,9 @@ from juneau.services.dns.settings import Upstream, parse_upstream, read_resolv_c
 from juneau.services.dns.timeouts import EXPIRED_AT_ONCE
 from juneau.services.dns.upstream_cache import MAX_BODY, CacheKey, ReplyCache, UpstreamConfig
 from juneau.services.dns.upstream_replies import Reply, build_from_reply, matches, parse_reply, records_of
+from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, read, rows
+from tests.services.dns.upstream import reply_to, upstream
+from tests.waiting import until
 
 WWW = "www.example.com."
 SOA = "example.com. 600 SOA ns.example.com. root.example.com. 1 7200 1800 86400 30"

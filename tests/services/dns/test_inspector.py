@@ -7,12 +7,12 @@ from ipaddress import IPv4Address
 from typing import Any
 
 import pytest
-from dns_cluster import SUFFIX, VIEW, DnsCluster, changed
-from upstream import reply_to, upstream
 
 from juneau.model.cluster import DnsZone, VpcEndpoint
 from juneau.services.dns.diagnostic_requests import Inspector
 from juneau.services.framework import QuestionError
+from tests.services.dns.dns_cluster import SUFFIX, VIEW, DnsCluster, changed
+from tests.services.dns.upstream import reply_to, upstream
 
 ZONE = DnsZone("corp", "alpha", "corp.internal")
 ENDPOINT = VpcEndpoint(

@@ -8,14 +8,23 @@ import dns.edns
 import dns.flags
 import dns.message
 import pytest
-from dns_changes import ITEMS, NAMES, RECORD, ZONE
-from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, pod, service
 from hypothesis import given
 from hypothesis import strategies as st
-from kernel_cache_rig import CLIENT, SERVER, TENANTS, UPSTREAM, datagram, ipv4, packet, running
 
 from juneau.packetplane.maps.dns_cache import LEASE_S
 from juneau.services.dns import kernel_cache
+from tests.services.dns.dns_changes import ITEMS, NAMES, RECORD, ZONE
+from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, pod, service
+from tests.services.dns.kernel_cache_rig import (
+    CLIENT,
+    SERVER,
+    TENANTS,
+    UPSTREAM,
+    datagram,
+    ipv4,
+    packet,
+    running,
+)
 
 pytestmark = [pytest.mark.root, pytest.mark.interpreted]
 

@@ -5,7 +5,10 @@ from ipaddress import IPv4Address, IPv4Network
 
 import dns.rcode
 import pytest
-from dns_cluster import (
+
+from juneau.model.ids import TenantId
+from juneau.node import change_impact
+from tests.services.dns.dns_cluster import (
     ALPHA,
     BARE,
     BETA,
@@ -19,9 +22,6 @@ from dns_cluster import (
     slices,
     subnet,
 )
-
-from juneau.model.ids import TenantId
-from juneau.node import change_impact
 
 NAME = f"kube-dns.kube-system.{SUFFIX}"
 KUBE_DNS = service(

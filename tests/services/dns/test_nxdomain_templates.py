@@ -10,7 +10,6 @@ from unittest.mock import patch
 
 import dns.rcode
 import pytest
-from dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, service
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +17,7 @@ from juneau.model.cluster import VpcEndpoint
 from juneau.model.ids import TenantId
 from juneau.services.dns import answer_cache, names, resolver
 from juneau.services.dns.message import CD, HEADER, QUESTION, RD, Type, build_opt, build_query
+from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, service
 
 ZONE: Final = names.encode("cluster.local")
 ENDPOINT: Final = "taken.default.svc.cluster.local"

@@ -8,11 +8,11 @@ from typing import Any
 
 import dns.rcode
 import pytest
-from dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, rows
-from upstream import reply_to, upstream
 
 from juneau.model.cluster import DnsRecord, DnsZone, VpcEndpoint
 from juneau.services.dns.querylog import KEPT, QueryLog
+from tests.services.dns.dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, rows
+from tests.services.dns.upstream import reply_to, upstream
 
 
 def zone(name: str, domain: str, vpc: str = "alpha", **fields: Any) -> DnsZone:

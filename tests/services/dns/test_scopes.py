@@ -4,8 +4,6 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
-from dns_changes import ITEMS, NAMES, RECORD, ZONE
-from dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, pod, service
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +12,8 @@ from juneau.model.name_grants import EVERY_VPC, NameRule, PolicyNames
 from juneau.node import change_impact
 from juneau.services.dns import names, scopes
 from juneau.services.dns.message import TCP_MAX, Type, build_answer, build_query, parse_query
+from tests.services.dns.dns_changes import ITEMS, NAMES, RECORD, ZONE
+from tests.services.dns.dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, pod, service
 
 SERVICES = "hop", "dangling", "_pg._tcp.db", "_http._tcp.web", "_tcp.web", "10-80-0-10.web"
 MORE = "new.pod.cluster.local.", "10-80-0-77.new.pod.cluster.local.", "0.80.10.in-addr.arpa."

@@ -11,11 +11,12 @@ import dns.flags
 import dns.message
 import dns.rcode
 import pytest
-from dns_cluster import DnsCluster, rows
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from upstream import reply_to, upstream
-from waiting import WAIT_TIMEOUT_S, until
+
+from tests.services.dns.dns_cluster import DnsCluster, rows
+from tests.services.dns.upstream import reply_to, upstream
+from tests.waiting import WAIT_TIMEOUT_S, until
 
 NAME = "www.example.test."
 TIMEOUT_S = 0.02

@@ -6,9 +6,9 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 import dns.rcode
-from dns_cluster import BETA, VIEW, DnsCluster, changed, rows
 
 from juneau.node import change_impact
+from tests.services.dns.dns_cluster import BETA, VIEW, DnsCluster, changed, rows
 
 NAME = "broker.juneau.cluster.local."
 

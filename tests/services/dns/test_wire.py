@@ -12,13 +12,13 @@ import dns.message
 import dns.name
 import dns.rcode
 import pytest
-from dns_cluster import PODS, SUFFIX, VIEW, DnsCluster, changed, read, rows, slices
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from juneau.netstack.types import Malformed
 from juneau.services.dns import names
 from juneau.services.dns.message import Reject, build_answer, parse_query
+from tests.services.dns.dns_cluster import PODS, SUFFIX, VIEW, DnsCluster, changed, read, rows, slices
 
 WEB = f"web.default.{SUFFIX}"
 BIG = f"big.many.{SUFFIX}"

@@ -8,11 +8,22 @@ from ipaddress import IPv4Address
 import dns.flags
 import dns.rcode
 import pytest
-from dns_cluster import ALPHA, BARE, BETA, PODS, SUFFIX, VIEW, DnsCluster, changed, rows, service
-from zone_table import NODATA, NXDOMAIN, TABLE
 
 from juneau.model.cluster import EndpointSlice, SliceAddress, SlicePort
 from juneau.model.ids import Protocol, TenantId
+from tests.services.dns.dns_cluster import (
+    ALPHA,
+    BARE,
+    BETA,
+    PODS,
+    SUFFIX,
+    VIEW,
+    DnsCluster,
+    changed,
+    rows,
+    service,
+)
+from tests.services.dns.zone_table import NODATA, NXDOMAIN, TABLE
 
 BIG = [f"big.many.{SUFFIX} A 10.80.1.{n}" for n in range(40)]
 

@@ -11,7 +11,8 @@ import dns.flags
 import dns.message
 import dns.rcode
 import dns.rrset
-from ports import same_port
+
+from tests.ports import same_port
 
 
 class Upstream(asyncio.DatagramProtocol):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dns_cluster import SUFFIX
+from tests.services.dns.dns_cluster import SUFFIX
 
 NODATA, NXDOMAIN = "NODATA", "NXDOMAIN"
 

@@ -9,13 +9,13 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from time_server import FORMAT, Reply, TimeServer, ask, exchange, request
 
 from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services.ntp import reference_clocks, service
 from juneau.services.ntp.service import REFERENCE_ID, REQUESTS, WINDOW_S, NtpService
 from juneau.services.ntp.settings import NtpSettings
 from juneau.testing.services import ServiceNetwork
+from tests.services.ntp.time_server import FORMAT, Reply, TimeServer, ask, exchange, request
 
 SERVER = "192.0.2.1"
 BOTH = "blue", "green"

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from time_server import Reply, TimeServer, ask
 
 from juneau.services.ntp.message import Packet, from_timestamp, parse, to_timestamp
 from juneau.services.ntp.reference_clocks import ClockReading, agreeing
 from juneau.services.ntp.service import NtpService
 from juneau.testing.services import ServiceNetwork
+from tests.services.ntp.time_server import Reply, TimeServer, ask
 
 SERVERS = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 

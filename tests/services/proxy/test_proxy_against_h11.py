@@ -10,7 +10,8 @@ import h11
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from proxy_network import ProxyNetwork, Seen, opened, receive
+
+from tests.services.proxy.proxy_network import ProxyNetwork, Seen, opened, receive
 
 HOP = {
     b"connection",

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack
 
 import pytest
-from proxy_network import ProxyNetwork, connect, get, opened, talk
 
 from juneau.services.proxy import quotas
 from juneau.services.proxy.buffer_sizing import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
+from tests.services.proxy.proxy_network import ProxyNetwork, connect, get, opened, talk
 
 BODY = 4_000_000
 LONG_HEADER = get(more=f"Cookie: {'a' * 30_000}\r\n")

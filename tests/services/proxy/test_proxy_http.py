@@ -7,9 +7,9 @@ import gc
 from asyncio import StreamReader, StreamWriter
 
 import pytest
-from proxy_network import OK, ProxyNetwork, connect, get, opened
 
 from juneau.services.proxy.stream_io import Peer
+from tests.services.proxy.proxy_network import OK, ProxyNetwork, connect, get, opened
 
 CHUNKED = "Transfer-Encoding: chunked\r\n"
 CHUNKS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

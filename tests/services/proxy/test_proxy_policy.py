@@ -8,7 +8,6 @@ import sys
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
-from proxy_network import WEB, ProxyNetwork, connect, get, opened, talk
 
 from juneau.model.cluster import EndpointSlice, Machine, Route, RouteTable, Service, SliceAddress
 from juneau.model.virtual_service_settings import InvalidSettings, read
@@ -16,6 +15,7 @@ from juneau.services.proxy import quotas
 from juneau.services.proxy.service import ProxyService
 from juneau.services.proxy.settings import ProxySettings
 from juneau.testing.services import ServiceNetwork
+from tests.services.proxy.proxy_network import WEB, ProxyNetwork, connect, get, opened, talk
 
 NEVER = {
     "special": "0.0.0.0 127.0.0.1 127.9.9.9 169.254.169.254 100.100.100.200 168.63.129.16 192.0.0.192"

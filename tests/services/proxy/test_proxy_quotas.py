@@ -6,11 +6,11 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from proxy_network import ProxyNetwork, connect, get, opened, talk
 
 from juneau.model.ids import TenantId
 from juneau.services.proxy import quotas
 from juneau.services.proxy.quotas import STEPS, WINDOW_S, Client, FairScheduler
+from tests.services.proxy.proxy_network import ProxyNetwork, connect, get, opened, talk
 
 
 async def test_vpcs_and_pods_are_served_round_robin_without_blocking_the_loop():

@@ -9,7 +9,6 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from service_fakes import FakeMaps, FakeStack, settle, spec, subnet, view
 
 from juneau.model import addressing
 from juneau.model.cluster import Pod
@@ -26,6 +25,7 @@ from juneau.services import (
 from juneau.services.dns.service import DnsService
 from juneau.services.framework import QuestionError
 from juneau.services.runtime.service_host import ListenerId, StartBinding, StopBinding, reconcile
+from tests.services.service_fakes import FakeMaps, FakeStack, settle, spec, subnet, view
 
 A, B = subnet("a-net", "a", 100), subnet("b-net", "b", 200)
 

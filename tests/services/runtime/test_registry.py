@@ -4,14 +4,14 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from service_fakes import POD, FakeMaps, FakeStack, settle, spec
-from waiting import until
 
 from juneau.model.ids import Mac, Protocol, TenantId, Vip
 from juneau.services import rate_limited_error_log
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import MAX_LABELS, OVERFLOW, Labels, Metrics
 from juneau.services.runtime.registry import AlreadyBound, BindError, InvalidSpec, Registry
+from tests.services.service_fakes import POD, FakeMaps, FakeStack, settle, spec
+from tests.waiting import until
 
 TENANT = TenantId(1, 100)
 

@@ -7,13 +7,13 @@ import socket
 from contextlib import closing, suppress
 
 import pytest
-from service_fakes import subnet, view
-from service_stacks import node
-from waiting import until
 
 from juneau.model.cluster import Vpc
 from juneau.services import VirtualService
 from juneau.sockets.scoped_socket import ScopedSocket
+from tests.services.service_fakes import subnet, view
+from tests.services.service_stacks import node
+from tests.waiting import until
 
 
 class Program(VirtualService):

@@ -8,12 +8,12 @@ from typing import Annotated
 
 import pytest
 from pydantic import Field, model_validator
-from service_fakes import subnet, view
-from service_stacks import node
 
 from juneau.model.ids import TenantId
 from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services import ServiceError, ServiceHost, ServiceSettings, VirtualService
+from tests.services.service_fakes import subnet, view
+from tests.services.service_stacks import node
 
 
 class GreetSettings(ServiceSettings):

@@ -7,9 +7,8 @@ import secrets
 import time
 import uuid
 
-from fuzzed_servers import PORT, read_line
-
 from juneau.services import VirtualService, VpcService
+from tests.testing.fuzz.fuzzed_servers import PORT, read_line
 
 SET_AND_GET = [b"set a 1\n", b"get a\n"]
 

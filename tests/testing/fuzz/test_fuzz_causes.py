@@ -6,12 +6,12 @@ import json
 import struct
 
 import pytest
-from fuzzed_servers import PORT, answer
 from typer.testing import CliRunner
 
 from juneau.cli.main import only
 from juneau.testing.fuzz import BugsFound, CallFault, Report, _prepare, fuzz, process, replay
 from juneau.testing.fuzz.cases import Cases
+from tests.testing.fuzz.fuzzed_servers import PORT, answer
 
 slow = pytest.mark.slow
 
@@ -84,13 +84,13 @@ def test_a_dead_reader_is_named_after_its_exception(fault, cause, shown, tmp_pat
     with pytest.raises(BugsFound) as bugs:
         replay(answer, tcp=PORT, calls=calls, faults=[fault], run_scripts=False, output=tmp_path)
     [finding] = bugs.value.report.findings
-    assert finding.id.startswith(f"hangs:ended:{cause}:test_fuzz_causes.calls.read:")
+    assert finding.id.startswith(f"hangs:ended:{cause}:tests.testing.fuzz.test_fuzz_causes.calls.read:")
     assert shown in finding.details
 
 
 @slow
 def test_the_id_that_0_6_gave_a_dead_reader_still_accepts_it(tmp_path):
-    old_id = "hangs:reader:damage@test_fuzz_causes.calls.ask"
+    old_id = "hangs:reader:damage@tests.testing.fuzz.test_fuzz_causes.calls.ask"
     accept = tmp_path / "accepted.txt"
     accept.write_text(f"{old_id} known\n")
 

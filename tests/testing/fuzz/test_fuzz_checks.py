@@ -13,12 +13,9 @@ import sys
 import traceback
 from pathlib import Path
 
-import fuzzed_servers as servers
 import pytest
-from fuzzed_servers import BUGGY, CORRECT, streams, talk
 from hypothesis import given
 from hypothesis import strategies as st
-from waiting import wait_until
 
 from juneau.testing.fuzz import CHECKS, BugsFound, FuzzError, _prepare, checks, fuzz, replay
 from juneau.testing.fuzz.cases import Cases
@@ -26,6 +23,9 @@ from juneau.testing.fuzz.replies import Pattern
 from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.session import CUT
 from juneau.testing.strategies import Abort, Pause, Receive, ResumeReading, Send, Shutdown, StopReading
+from tests.testing.fuzz import fuzzed_servers as servers
+from tests.testing.fuzz.fuzzed_servers import BUGGY, CORRECT, streams, talk
+from tests.waiting import wait_until
 
 A, B = Send(b"a=1\n"), Send(b"b=2\n")
 REPLY = Receive(4)
@@ -367,10 +367,12 @@ def test_the_search_reaches_each_bug(name, tmp_path):
 def test_the_script_exits_with_1_for_the_bug_and_with_0_for_a_correct_server(name, run, monkeypatch):
     monkeypatch.setattr(checks, "HANG_S", 0.3)
     with pytest.raises(BugsFound) as found:
-        run(f"fuzzed_servers:{name}", **CASES[name], run_scripts=True)
+        run(f"tests.testing.fuzz.fuzzed_servers:{name}", **CASES[name], run_scripts=True)
     [finding] = found.value.report.findings
     assert finding.script_problem == ""
-    code = finding.script.read_text().replace(f"'fuzzed_servers', '{name}'", "'fuzzed_servers', 'upper'")
+    code = finding.script.read_text().replace(
+        f"'tests.testing.fuzz.fuzzed_servers', '{name}'", "'tests.testing.fuzz.fuzzed_servers', 'upper'"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "The bug does not occur."), done
 

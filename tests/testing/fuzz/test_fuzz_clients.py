@@ -11,14 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-import fuzzed_clients as clients
 import pytest
-from doc_blocks import ROOT
-from fuzzed_clients import calls_with, timed
-from fuzzed_servers import answer, streams
 
 from juneau.testing.fuzz import BugsFound, CallFault, FuzzError, _prepare, fuzz, replay
 from juneau.testing.fuzz.clients import checks
+from tests.doc_blocks import ROOT
+from tests.testing.fuzz import fuzzed_clients as clients
+from tests.testing.fuzz.fuzzed_clients import calls_with, timed
+from tests.testing.fuzz.fuzzed_servers import answer, streams
 
 pytestmark = pytest.mark.slow
 
@@ -59,10 +59,17 @@ def test_a_bug_is_found(bug, run):
 def test_the_script_exits_with_1_for_the_bug_and_with_0_for_a_correct_client(bug, run):
     name = bug.replace(" ", "_")
     with pytest.raises(BugsFound) as found:
-        run(f"fuzzed_clients:{name}", BUGS[bug][0], server="fuzzed_servers:upper", run_scripts=True)
+        run(
+            f"tests.testing.fuzz.fuzzed_clients:{name}",
+            BUGS[bug][0],
+            server="tests.testing.fuzz.fuzzed_servers:upper",
+            run_scripts=True,
+        )
     [finding] = found.value.report.findings
     assert finding.script_problem == ""
-    code = finding.script.read_text().replace(f"'fuzzed_clients', '{name}'", "'fuzzed_clients', 'correct'")
+    code = finding.script.read_text().replace(
+        f"'tests.testing.fuzz.fuzzed_clients', '{name}'", "'tests.testing.fuzz.fuzzed_clients', 'correct'"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "The bug does not occur."), done
 
@@ -102,7 +109,7 @@ def test_stale_replies_are_one_finding_however_they_show(tmp_path):
         if problem := search._try(tuple(case), "given"):
             search._examine(tuple(case), problem)
     assert [finding.id for finding in search.report.findings] == [
-        "results:later-call:cancellation@fuzzed_clients.Client.exchange"
+        "results:later-call:cancellation@tests.testing.fuzz.fuzzed_clients.Client.exchange"
     ]
 
 
@@ -155,7 +162,9 @@ def test_the_search_finds_a_stale_reply_and_its_script_shows_it_on_kernel_socket
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with pytest.raises(BugsFound) as found:
-        fuzz(answer, tcp=port, calls="fuzzed_clients:stale", max_findings=1, output=tmp_path)
+        fuzz(
+            answer, tcp=port, calls="tests.testing.fuzz.fuzzed_clients:stale", max_findings=1, output=tmp_path
+        )
     [finding] = found.value.report.findings
     shown = subprocess.run([sys.executable, finding.script], capture_output=True, text=True)
     assert "(function 1) returns b'ONE" in shown.stdout or "(function 0) returns b'TWO" in shown.stdout, shown

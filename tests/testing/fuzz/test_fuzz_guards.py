@@ -4,13 +4,13 @@ import socket
 import subprocess
 import sys
 
-import framed_clients
 import pytest
-from fuzzed_servers import PORT
 
 from juneau.testing.fuzz import BugsFound, CallFault, FuzzError, replay
 from juneau.testing.fuzz.ids import Accepted
 from juneau.testing.fuzz.reproducers import assembly
+from tests.testing.fuzz import framed_clients
+from tests.testing.fuzz.fuzzed_servers import PORT
 
 CONNECTS_TO_BOTH = """
 def main():
@@ -38,9 +38,9 @@ def test_a_script_for_a_running_server_reaches_only_that_server():
 def test_the_script_for_a_damaged_reply_is_confined_before_it_makes_a_call(tmp_path):
     with pytest.raises(BugsFound) as found:
         replay(
-            "framed_clients:serve",
+            "tests.testing.fuzz.framed_clients:serve",
             tcp=PORT,
-            calls="framed_clients:keeps_a_damaged_connection",
+            calls="tests.testing.fuzz.framed_clients:keeps_a_damaged_connection",
             faults=[CallFault(2, "mutate", data=b"qz\r\n")],
             output=tmp_path,
             run_scripts=False,

@@ -5,14 +5,14 @@ import subprocess
 import sys
 from xml.etree import ElementTree
 
-import fuzzed_clients
-import fuzzed_servers as servers
 import pytest
 
 from juneau.testing.fuzz import BugsFound, CallFault, FuzzError, Report, _prepare, checks, fuzz, replay
 from juneau.testing.fuzz.ids import Accepted, statement_at
 from juneau.testing.fuzz.reproducers.assembly import attempt
 from juneau.testing.strategies import Abort, Receive, Send, Shutdown
+from tests.testing.fuzz import fuzzed_clients
+from tests.testing.fuzz import fuzzed_servers as servers
 
 CODE = """\
 class Store:
@@ -77,9 +77,12 @@ def test_an_error_in_that_file_is_named(content, text, tmp_path):
     ("name", "end", "wanted"),
     [
         ("leaves_a_task_at_a_reset", Abort(), "leaks:task:leaves_a_task_at_a_reset.heartbeat"),
-        ("spins_at_eof", Shutdown(), "hangs:fuzzed_servers.spins_at_eof"),
+        ("spins_at_eof", Shutdown(), "hangs:tests.testing.fuzz.fuzzed_servers.spins_at_eof"),
         pytest.param(
-            "spins_in_a_thread", Shutdown(), "hangs:fuzzed_servers.spins_in_a_thread", marks=pytest.mark.soak
+            "spins_in_a_thread",
+            Shutdown(),
+            "hangs:tests.testing.fuzz.fuzzed_servers.spins_in_a_thread",
+            marks=pytest.mark.soak,
         ),
     ],
 )

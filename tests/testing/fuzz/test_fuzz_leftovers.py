@@ -6,12 +6,12 @@ import functools
 import socket
 
 import pytest
-from fuzzed_servers import PORT, answer, read_line
 
 from juneau.testing.fuzz import BugsFound, CallFault, _prepare, accumulation, replay
 from juneau.testing.fuzz.after_refusal import after_a_refusal
 from juneau.testing.fuzz.reproducers.assembly import attempt
 from juneau.testing.fuzz.run import Case
+from tests.testing.fuzz.fuzzed_servers import PORT, answer, read_line
 
 pytestmark = pytest.mark.slow
 LINES = [b"hello\n", b"world\n"]
@@ -63,7 +63,7 @@ def echo_with_a_loop():
 
 def test_a_server_must_send_the_rest(tmp_path):
     finding = only_finding(echo_with_one_send, tmp_path, session=LINES[:1], short_sends=True)
-    assert finding.id.startswith("short-send:test_fuzz_leftovers.send_once:")
+    assert finding.id.startswith("short-send:tests.testing.fuzz.test_fuzz_leftovers.send_once:")
     assert "taken: b'hel'\nlost:  b'lo\\n'" in finding.details
     assert_script_tells_apart(finding, echo_with_one_send, echo_with_a_loop)
 
@@ -93,7 +93,7 @@ def calls_with_a_loop(host, port):
 def test_a_client_must_send_the_rest(tmp_path):
     faults = [CallFault(0, "short-send")]
     finding = only_finding(answer, tmp_path, calls=calls_with_one_send, faults=faults)
-    assert finding.id.startswith("short-send:test_fuzz_leftovers.send_once:")
+    assert finding.id.startswith("short-send:tests.testing.fuzz.test_fuzz_leftovers.send_once:")
     assert "return replies.readline()" in finding.details  # the traceback of its timeout
     assert_script_tells_apart(finding, calls_with_one_send, calls_with_a_loop)
     replay(answer, tcp=PORT, calls=calls_with_a_loop, faults=faults)

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-from fuzzed_servers import answer, streams
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +15,7 @@ from juneau.testing.fuzz.session import Session, messages
 from juneau.testing.fuzz.shrinking import shrink
 from juneau.testing.fuzz.sources import Program
 from juneau.testing.strategies import Receive, Send
+from tests.testing.fuzz.fuzzed_servers import answer, streams
 
 
 class Commands:

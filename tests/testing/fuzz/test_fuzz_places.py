@@ -2,14 +2,14 @@
 
 import asyncio
 
-import framed_clients
 import pytest
-from fuzzed_servers import PORT
 
 from juneau.testing.fuzz import CallFault, _prepare
 from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.session import cut
 from juneau.testing.strategies import Receive, Send
+from tests.testing.fuzz import framed_clients
+from tests.testing.fuzz.fuzzed_servers import PORT
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +113,10 @@ def test_accepting_one_of_two_bugs_leaves_the_other(program, tmp_path):
 
 def test_a_place_is_in_the_client_also_if_another_task_reads():
     search = _prepare(framed_clients.serve, {"tcp": PORT, "calls": framed_clients.multiplexer})
-    assert search.judge._trace(CallFault(2, "cut", 3)).of_exchange() == "framed_clients.Multiplexer.call"
+    assert (
+        search.judge._trace(CallFault(2, "cut", 3)).of_exchange()
+        == "tests.testing.fuzz.framed_clients.Multiplexer.call"
+    )
 
 
 @pytest.mark.parametrize(

@@ -9,19 +9,19 @@ import sys
 import time
 from random import Random
 
-import framed_clients
 import pytest
-from fuzzed_servers import PORT, streams
 from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.testing.fuzz import BugsFound, CallFault, _prepare, fuzz, replay
 from juneau.testing.fuzz.cases import Cases
 from juneau.testing.fuzz.clients.driver import DAMAGES, DROPS, edited
+from tests.testing.fuzz import framed_clients
+from tests.testing.fuzz.fuzzed_servers import PORT, streams
 
 pytestmark = pytest.mark.slow
 
-SERVER = "framed_clients:serve"
+SERVER = "tests.testing.fuzz.framed_clients:serve"
 BUGS = {
     "trips_over_a_reset": (CallFault(2, "idle-reset", 100), "leaks:idle-close@"),
     "retries_a_dead_connection": (CallFault(2, "idle-end", 100), "idle:idle-close@"),
@@ -40,12 +40,18 @@ def cases_of(search, kinds):
 def test_a_bug_of_a_client_is_found_by_a_case_of_the_search(bug, tmp_path):
     fault, name = BUGS[bug]
     search = _prepare(
-        SERVER, {"tcp": PORT, "calls": f"framed_clients:{bug}", "output": tmp_path, "run_scripts": False}
+        SERVER,
+        {
+            "tcp": PORT,
+            "calls": f"tests.testing.fuzz.framed_clients:{bug}",
+            "output": tmp_path,
+            "run_scripts": False,
+        },
     )
     assert (fault,) in cases_of(search, [fault.kind])
     search.replay((fault,))
     [finding] = search.report.findings
-    assert finding.id.startswith(f"{name}framed_clients.")
+    assert finding.id.startswith(f"{name}tests.testing.fuzz.framed_clients.")
 
 
 @pytest.mark.parametrize(
@@ -54,7 +60,13 @@ def test_a_bug_of_a_client_is_found_by_a_case_of_the_search(bug, tmp_path):
 )
 def test_its_script_exits_with_1_and_with_0_for_a_correct_client(bug, tmp_path):
     with pytest.raises(BugsFound) as found:
-        replay(SERVER, tcp=PORT, calls=f"framed_clients:{bug}", faults=[BUGS[bug][0]], output=tmp_path)
+        replay(
+            SERVER,
+            tcp=PORT,
+            calls=f"tests.testing.fuzz.framed_clients:{bug}",
+            faults=[BUGS[bug][0]],
+            output=tmp_path,
+        )
     [finding] = found.value.report.findings
     assert finding.script_problem == ""
     correct = "multiplexer" if bug.endswith("reader") else "correct"
@@ -166,4 +178,11 @@ def test_a_reset_that_discards_the_reply_is_found():
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_search_reaches_each_bug(bug, tmp_path):
     with pytest.raises(BugsFound, match=BUGS[bug][1]):
-        fuzz(SERVER, tcp=PORT, calls=f"framed_clients:{bug}", budget_s=10, output=tmp_path, run_scripts=False)
+        fuzz(
+            SERVER,
+            tcp=PORT,
+            calls=f"tests.testing.fuzz.framed_clients:{bug}",
+            budget_s=10,
+            output=tmp_path,
+            run_scripts=False,
+        )

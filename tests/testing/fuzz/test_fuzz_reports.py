@@ -7,11 +7,9 @@ import ssl
 import subprocess
 import sys
 
-import fuzzed_servers as servers
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from self_signed import certificate
 from typer.testing import CliRunner
 
 from juneau.cli.main import only
@@ -23,6 +21,8 @@ from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.script import code_of
 from juneau.testing.fuzz.session import CUT
 from juneau.testing.strategies import Abort, Receive, Reconnect, Send, Shutdown, StartTls
+from tests.self_signed import certificate
+from tests.testing.fuzz import fuzzed_servers as servers
 
 
 def python(*arguments, **options):
@@ -32,7 +32,9 @@ def python(*arguments, **options):
 @pytest.mark.slow
 def test_a_saved_test_runs_from_another_directory(tmp_path):
     steps = [Send(b"\n"), Receive()]
-    with pytest.raises(BugsFound, match=r"Id: exceptions:IndexError:fuzzed_servers\.split_unchecked:"):
+    with pytest.raises(
+        BugsFound, match=r"Id: exceptions:IndexError:tests.testing.fuzz.fuzzed_servers\.split_unchecked:"
+    ):
         replay(
             servers.split_unchecked, tcp=7, steps=steps, session=b"a=1\n", output=tmp_path, run_scripts=False
         )

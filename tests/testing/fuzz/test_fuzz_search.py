@@ -13,15 +13,11 @@ import time
 from functools import partial
 from itertools import islice
 
-import fuzzed_servers as servers
 import pytest
 import yaml
-from doc_blocks import ROOT
-from fuzzed_servers import PORT, answer, blocking_talk, streams, talk
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
-from self_signed import certificate
 from typer.testing import CliRunner
 
 from juneau.cli.main import only
@@ -32,6 +28,10 @@ from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.search import Family
 from juneau.testing.fuzz.session import CUT, Session, cut, is_valid, messages
 from juneau.testing.strategies import Abort, Pause, Receive, Reconnect, Send, Shutdown, StartTls
+from tests.doc_blocks import ROOT
+from tests.self_signed import certificate
+from tests.testing.fuzz import fuzzed_servers as servers
+from tests.testing.fuzz.fuzzed_servers import PORT, answer, blocking_talk, streams, talk
 
 STEPS = Send(b"a=1\n"), Receive(4), Send(b"b=2\n"), Receive(4)
 UPPER = streams(answer)

@@ -2,11 +2,7 @@
 
 import runpy
 
-import fuzzed_tenants as services
 import pytest
-from doc_blocks import block
-from fuzzed_servers import PORT
-from fuzzed_tenants import SET_AND_GET
 from typer.testing import CliRunner
 
 from juneau.cli.main import only
@@ -25,6 +21,10 @@ from juneau.testing.fuzz.differences import lasting
 from juneau.testing.fuzz.interference.cases import beside_another_vpc
 from juneau.testing.fuzz.reproducers.assembly import attempt
 from juneau.testing.strategies import Receive, Send
+from tests.doc_blocks import block
+from tests.testing.fuzz import fuzzed_tenants as services
+from tests.testing.fuzz.fuzzed_servers import PORT
+from tests.testing.fuzz.fuzzed_tenants import SET_AND_GET
 
 slow = pytest.mark.slow
 ONLY_GET = [Send(b"get a\n"), Receive(2)]
@@ -134,7 +134,13 @@ def test_which_servers_get_a_second_client(server, options, families):
 @slow
 @pytest.mark.parametrize(("flags", "has_hint"), [([], True), (["--tenants"], False)])
 def test_the_command_says_that_it_has_not_checked_a_handler(flags, has_hint):
-    command = ["fuzz", "fuzzed_tenants:shared_handler", f"--tcp={PORT}", r"--send=get a\n", "--budget=1ms"]
+    command = [
+        "fuzz",
+        "tests.testing.fuzz.fuzzed_tenants:shared_handler",
+        f"--tcp={PORT}",
+        r"--send=get a\n",
+        "--budget=1ms",
+    ]
     result = CliRunner().invoke(only("fuzz"), command + flags)
     assert result.exit_code == 0
     assert ("pass --tenants" in result.output) == has_hint

@@ -10,11 +10,8 @@ import subprocess
 import sys
 import time
 
-import fuzzed_servers as servers
 import hypothesis
 import pytest
-from doc_blocks import ROOT
-from fuzzed_servers import BUGGY, answer, streams
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
@@ -24,6 +21,9 @@ from juneau.testing.fuzz import BugsFound, FuzzError, ServerMachine, checks, fuz
 from juneau.testing.fuzz.session import messages
 from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.strategies import Abort, Receive, Send, conversations
+from tests.doc_blocks import ROOT
+from tests.testing.fuzz import fuzzed_servers as servers
+from tests.testing.fuzz.fuzzed_servers import BUGGY, answer, streams
 
 pytestmark = pytest.mark.slow
 
@@ -107,7 +107,7 @@ def test_a_server_may_refuse_a_drawn_message_ignore_it_or_close(sessions, budget
         (st.builds(lambda: {}["a"]), "the strategy raises KeyError: 'a'\n.*test_fuzz_with_hypothesis.py"),
         (lambda: {}["b"], "the strategy raises KeyError: 'b'"),
         (st.integers(5, 1), "session: Cannot have"),
-        ("fuzzed_servers:PORT", "not a Hypothesis strategy"),
+        ("tests.testing.fuzz.fuzzed_servers:PORT", "not a Hypothesis strategy"),
         (7, "neither bytes"),
     ],
 )
@@ -441,5 +441,5 @@ def test_an_example_that_a_release_has_stored_is_tried(key):
     database = InMemoryExampleDatabase()
     database.save(bytes.fromhex(key), bytes.fromhex("41000041004104"))
     reuse = settings(database=database, phases=[Phase.reuse], derandomize=False)
-    report = fuzz("fuzzed_servers:upper", session=b"a\n", settings=reuse, budget_s=0.5)
+    report = fuzz("tests.testing.fuzz.fuzzed_servers:upper", session=b"a\n", settings=reuse, budget_s=0.5)
     assert "drawn by Hypothesis" in report.tried

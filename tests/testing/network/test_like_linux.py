@@ -22,9 +22,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from own_loopback import own_loopback
 
 from juneau.testing.network import Network
+from tests.testing.network.own_loopback import own_loopback
 
 pytestmark = pytest.mark.root
 

@@ -22,10 +22,10 @@ import pytest
 import uvicorn
 import uvloop
 import zmq
-from own_loopback import own_loopback
 
 from juneau.netstack.types import Misuse
 from juneau.testing.network import KernelSocketError, KernelSocketWarning, Network
+from tests.testing.network.own_loopback import own_loopback
 
 psycopg = pytest.importorskip("psycopg", reason="no libpq", exc_type=ImportError)
 pytestmark = pytest.mark.root

@@ -12,11 +12,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from doc_blocks import ROOT, block
 
 from juneau.netstack.types import Misuse
 from juneau.netstack.wire import pcapng
 from juneau.testing.network import Network
+from tests.doc_blocks import block
 
 BODY = bytes(range(256)) * 1024  # 256 KiB
 
@@ -373,9 +373,9 @@ def test_the_same_seed_gives_the_same_capture_byte_for_byte(tmp_path):
 def test_the_capture_does_not_depend_on_the_process_or_its_hash_seed(tmp_path):
     expected = hashlib.sha256(record(11, tmp_path / "a.pcapng")).hexdigest()
     program = (
-        "import sys, hashlib; sys.path.insert(0, sys.argv[1]); import test_network as t;"
-        "junk = [object() for _ in range(int(sys.argv[3]))];"
-        "print(hashlib.sha256(t.record(11, sys.argv[2])).hexdigest())"
+        f"import sys, hashlib, {__name__} as t;"
+        "junk = [object() for _ in range(int(sys.argv[2]))];"
+        "print(hashlib.sha256(t.record(11, sys.argv[1])).hexdigest())"
     )
     for hash_seed in ("1", "2"):
         done = subprocess.run(
@@ -383,12 +383,11 @@ def test_the_capture_does_not_depend_on_the_process_or_its_hash_seed(tmp_path):
                 sys.executable,
                 "-c",
                 program,
-                str(Path(__file__).parent),
                 str(tmp_path / "p.pcapng"),
                 hash_seed * 4,
             ],
-            cwd=ROOT / "tests",  # this module imports from there
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            cwd=tmp_path,
+            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(sys.path)},
             capture_output=True,
             text=True,
             timeout=60,

@@ -18,15 +18,15 @@ import anyio
 import pytest
 import redis
 import redis.asyncio
-from busy_process import busy_process
-from doc_blocks import block
-from own_loopback import own_loopback
-from ports import reserved_port
-from waiting import wait_until
 
 from juneau.netstack.types import Misuse
 from juneau.testing.network import ClockStep, Crash, Deadlock, Network, Partition, RealServerError, Schedule
 from juneau.testing.network.real_servers.relay import Relay
+from tests.busy_process import busy_process
+from tests.doc_blocks import block
+from tests.ports import reserved_port
+from tests.testing.network.own_loopback import own_loopback
+from tests.waiting import wait_until
 
 LONG_S = 200
 """A limit in real time that only a defect reaches."""
