@@ -12,14 +12,13 @@ import os
 import re
 import signal
 import sys
-import zipfile
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench import cpus, document, features, host, machine, plots, report
+from bench import build, cpus, document, features, host, machine, plots, report
 from bench.model import BEFORE, JUNEAU, ROOT, BenchError, PeerFactory, Settings, Workload
 from bench.peers import PEERS
 from bench.peers.juneau import before as earlier_wheel
@@ -102,7 +101,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--only", metavar="WORKLOAD,…", help=", ".join(w.name for w in WORKLOADS))
     parser.add_argument("--peers", metavar="NAME,…", help=f"in addition to {JUNEAU}: " + "; ".join(PEERS))
-    parser.add_argument("--before", type=_wheel, metavar="WHEEL", help="an earlier build, as one more peer")
+    parser.add_argument(
+        "--before", type=build.wheel, metavar="WHEEL", help="an earlier build, as one more peer"
+    )
     parser.add_argument("--results", type=Path, metavar="DIR", help="default bench/results")
     parser.add_argument("--no-pin", action="store_true", help="do not pin server and client to a CPU each")
     parser.add_argument("--let-cpus-sleep", action="store_true", help="do not keep idle CPUs polling")
@@ -114,12 +115,6 @@ def _positive(text: str) -> int:
     if (value := int(text)) < 1:
         raise argparse.ArgumentTypeError("must be at least 1")
     return value
-
-
-def _wheel(text: str) -> Path:
-    if not zipfile.is_zipfile(text):
-        raise argparse.ArgumentTypeError(f"{text} is no wheel (scripts/compile builds one)")
-    return Path(text)
 
 
 def _choose(options: argparse.Namespace) -> tuple[list[Workload], dict[str, PeerFactory]]:

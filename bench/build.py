@@ -6,8 +6,10 @@
 
 from __future__ import annotations
 
+import argparse
 import hashlib
 import sys
+import zipfile
 from pathlib import Path
 
 from bench.model import CACHE, ROOT, Unavailable
@@ -24,6 +26,13 @@ def package() -> Path:
         if reason.exists()
         else "no build of the current sources (run bench/prepare)"
     )
+
+
+def wheel(argument: str) -> Path:
+    """Check a command's argument that names another build."""
+    if not zipfile.is_zipfile(argument):
+        raise argparse.ArgumentTypeError(f"{argument} is no wheel (scripts/compile builds one)")
+    return Path(argument)
 
 
 def runs_compiled(pid: int) -> bool:

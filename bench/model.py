@@ -225,3 +225,9 @@ def _status_kib(pid: int, field: str) -> int:
 def cpu_s_of(pid: int) -> float:
     """CPU time of all threads, including those that have ended."""
     return time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) returns
+
+
+def pss_kib_of(pid: int) -> int:
+    """Resident memory, in which a page that several processes share counts in equal parts."""
+    rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    return int(rollup.split("Pss:")[1].split()[0])

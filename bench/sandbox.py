@@ -23,7 +23,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from bench.model import cpu_s_of, run
+from bench.model import cpu_s_of, pss_kib_of, run
 from bench.report import markdown, number
 from juneau.linux.libc import checked, libc
 
@@ -108,7 +108,7 @@ def _forwarded(peer: str) -> Iterator[tuple[Process, int]]:
 def _pss_mb(pid: int) -> float:
     """Of a process and all below it."""
     with suppress(OSError):
-        own = int(Path(f"/proc/{pid}/smaps_rollup").read_text().split("Pss:")[1].split()[0]) / 1000
+        own = pss_kib_of(pid) / 1000
         children = " ".join(each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/children"))
         return own + sum(_pss_mb(int(each)) for each in children.split())
     return 0

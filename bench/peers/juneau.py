@@ -84,11 +84,16 @@ def without_offload(settings: Settings) -> AbstractContextManager[Peer]:
 
 @contextmanager
 def before(wheel: Path, settings: Settings) -> Iterator[Peer]:
+    with unpacked(wheel) as package, juneau(settings, name=BEFORE, package=package) as peer:
+        yield peer
+
+
+@contextmanager
+def unpacked(wheel: Path) -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as package, zipfile.ZipFile(wheel) as archive:
         os.chmod(package, 0o755)  # workers are not root
         archive.extractall(package)
-        with juneau(settings, name=BEFORE, package=Path(package)) as peer:
-            yield peer
+        yield Path(package)
 
 
 @contextmanager
@@ -161,8 +166,7 @@ def pod(
     """Return a peer whose clients run in the lab's Pod `name`."""
     netns = find_pod(lab, name).netns
     many_ports(netns)
-    status = client.get(StateDir(lab.state_dir).control, "status")
-    pids = [status["pid"], status["servicesPid"], *(worker["pid"] for worker in status["workers"])]
+    pids = node_pids(lab)
     return Peer(
         name=peer,
         address=vip,
@@ -173,6 +177,12 @@ def pod(
         neighbour=neighbour,
         lab=lab.name,
     )
+
+
+def node_pids(lab: LabSettings) -> list[int]:
+    """Return the pids of the daemon, the built-in services and the workers, in this order."""
+    status = client.get(StateDir(lab.state_dir).control, "status")
+    return [status["pid"], status["servicesPid"], *(worker["pid"] for worker in status["workers"])]
 
 
 def _absolute(service: str) -> str:
