@@ -2,12 +2,15 @@
 
 Needs root. A complete run also measures single features, and writes bench/results and the tables in the
 documents. It fails unless the requirements of bench/targets.py hold. A partial run (--only, --peers,
---no-offload) writes files only if --results names a directory.
+--no-offload) writes files only if --results names a directory. Results are saved after each round and each
+feature, and `python -m bench.document` writes the documents from what is saved.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
+import math
 import os
 import re
 import signal
@@ -16,9 +19,9 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from bench import build, cpus, document, features, host, machine, plots, report
+from bench import build, cpus, document, features, machine, report
 from bench.model import BEFORE, JUNEAU, ROOT, BenchError, PeerFactory, Settings, Workload
 from bench.peers import PEERS
 from bench.peers.juneau import before as earlier_wheel
@@ -34,6 +37,7 @@ BUSY: Final = 1.0
 """Load average above which other processes disturb the measurements."""
 STOLEN_PERCENT: Final = 5.0
 """If a hypervisor takes more of the CPU time than this, the results are unreliable."""
+_STOLEN: Final = "stolen CPU time, %"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -45,51 +49,100 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     for number in (signal.SIGTERM, signal.SIGHUP):  # exit by exception, so that peers stop
         signal.signal(number, lambda received, _: sys.exit(128 + received))
+
+    load = os.getloadavg()[0]
+    if load > BUSY:
+        print(f"bench: the machine is busy (load {load:.1f}): results are unreliable", file=sys.stderr)
+
     try:
-        workloads, peers = _choose(options)
-        load = os.getloadavg()[0]
-        if load > BUSY:
-            print(f"bench: the machine is busy (load {load:.1f}): results are unreliable", file=sys.stderr)
-        rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
-        seconds = options.seconds or (QUICK_SECONDS if options.quick else SECONDS)
-        settings = Settings(pin=not options.no_pin, offload=not options.no_offload)
-        before = cpus.ticks()
-        with (
-            nullcontext(False) if options.let_cpus_sleep else cpus.awake() as is_awake,
-            host.watching() as watchers,
-        ):
-            found = run(peers, workloads, settings, rounds=rounds, seconds=seconds, watchers=watchers)
-        tables = {} if _is_partial(options) else features.measure(found.failed, quick=options.quick)
+        return _repeat_features(options) if options.features else _measure(options, load)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    stolen = cpus.ticks().stolen_percent_since(before)
+
+
+def _measure(options: argparse.Namespace, load: float) -> int:
+    workloads, peers = _choose(options)
+    rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
+    seconds = options.seconds or (QUICK_SECONDS if options.quick else SECONDS)
+    settings = Settings(pin=not options.no_pin, offload=not options.no_offload)
+    directory = _results_directory(options)
+
+    ticks_before = cpus.ticks()
+    tables: dict[str, str] = {}
     about = {
         **machine.describe(),
-        "rounds": rounds,
         "seconds per measurement": seconds,
         "pinned": bool(settings.server()),
         "offload": settings.offload,
-        "idle CPUs poll": is_awake,
-        "host watched": watchers is not None,
         "load average before": round(load, 2),
-        "stolen CPU time, %": stolen,
     }
-    _print_report(found, tables, about)
-    if stolen > STOLEN_PERCENT:
+
+    def save(results: RunResults) -> dict[str, Any]:
+        about["rounds"] = results.rounds
+        about[_STOLEN] = cpus.ticks().stolen_percent_since(ticks_before)
+        contents = report.document(results, report.rows(results, TARGETS), about) | {"tables": tables}
+        if directory:
+            report.write(directory, contents)
+        return contents
+
+    with nullcontext(False) if options.let_cpus_sleep else cpus.awake() as is_awake:
+        about["idle CPUs poll"] = is_awake
+        limit_s = options.minutes * 60
+        results = run(
+            peers, workloads, settings, rounds=rounds, seconds=seconds, time_limit_s=limit_s, save=save
+        )
+
+    if not _is_partial(options):
+        for name, table in features.measure(features.FEATURES, results.failed, quick=options.quick):
+            tables[name] = table
+            save(results)
+    contents = save(results)
+
+    _print_report(results, tables, about)
+    if (stolen := about[_STOLEN]) > STOLEN_PERCENT:
         print(f"bench: the hypervisor took {stolen:g} % of the CPUs: results are unreliable", file=sys.stderr)
-    if directory := _results_directory(options):
-        _write(directory, found, tables, about)
-        if not options.results:
-            document.write()
-    return 1 if has_failed(found, is_complete=not _is_partial(options)) else 0
+
+    if directory:
+        if directory == RESULTS:
+            document.write_pages(contents)
+        document.draw_charts(contents, directory)
+        print(f"\nwrote {directory}")
+    return 1 if has_failed(results, is_complete=not _is_partial(options)) else 0
 
 
-def has_failed(found: RunResults, *, is_complete: bool) -> bool:
+def _repeat_features(options: argparse.Namespace) -> int:
+    """Replace the tables of some features in the saved results."""
+    names = sorted(chosen(_names(options.features), features.FEATURES, "feature"))
+    directory = options.results or RESULTS
+    try:
+        contents = json.loads((directory / document.RESULTS.name).read_text())
+    except (OSError, ValueError) as error:
+        raise BenchError(f"--features needs the results of an earlier run: {error}") from error
+
+    # The manual names only the machine of the whole run.
+    cpu = machine.describe()["cpu"]
+    remark = "" if cpu == contents["machine"]["cpu"] else f"\nThis table was measured on {cpu}.\n"
+
+    failed: list[str] = []
+    for name, table in features.measure(names, failed, quick=options.quick):
+        print(table)
+        contents["tables"][name] = table + remark
+        contents["failed"] = [line for line in contents["failed"] if not line.startswith(f"bench.{name}:")]
+        report.write(directory, contents)
+
+    if directory == RESULTS:
+        document.write_pages(contents)
+    return 1 if failed else 0
+
+
+def has_failed(results: RunResults, *, is_complete: bool) -> bool:
     """A complete run must measure and meet every requirement."""
-    if JUNEAU in found.missing or JUNEAU in found.failed_peers:
+    if JUNEAU in results.missing or JUNEAU in results.failed_peers:
         return True
-    return is_complete and bool(report.missed(found, REQUIREMENTS) or report.unmeasured(found, REQUIREMENTS))
+    return is_complete and bool(
+        report.missed(results, REQUIREMENTS) or report.unmeasured(results, REQUIREMENTS)
+    )
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -98,6 +151,14 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seconds", type=float, help=f"per measurement; default {SECONDS:g}")
     parser.add_argument(
         "--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds of {QUICK_SECONDS:g} seconds"
+    )
+    parser.add_argument(
+        "--minutes", type=_positive, default=math.inf, help="run only the rounds that fit into this time"
+    )
+    parser.add_argument(
+        "--features",
+        metavar="NAME,…",
+        help="only replace these tables of the saved run: " + ", ".join(features.FEATURES),
     )
     parser.add_argument("--only", metavar="WORKLOAD,…", help=", ".join(w.name for w in WORKLOADS))
     parser.add_argument("--peers", metavar="NAME,…", help=f"in addition to {JUNEAU}: " + "; ".join(PEERS))
@@ -145,34 +206,22 @@ def _is_partial(options: argparse.Namespace) -> bool:
     return bool(options.only or options.peers or options.no_offload)
 
 
-def _print_report(found: RunResults, tables: dict[str, str], about: dict[str, object]) -> None:
-    print(f"\n{machine.line(about)}; total time {found.seconds:.0f} s\n")
-    print(report.table(report.rows(found, TARGETS)))
-    if found.disturbed:
-        print(f"\ndisturbed by the host, and not counted above:\n\n{report.disturbed_table(found)}")
+def _print_report(results: RunResults, tables: dict[str, str], about: dict[str, object]) -> None:
+    print(f"\n{machine.line(about)}; set-up and rounds took {results.seconds:.0f} s\n")
+    print(report.table(report.rows(results, TARGETS)))
     for name, table in tables.items():
         print(f"\nbench.{name}:\n\n{table}", end="")
-    for name, reason in found.missing.items():
+    for name, reason in results.missing.items():
         print(f"\nnot available: {name}: {reason}")
-    for failure in found.failed:
+    for failure in results.failed:
         print(f"\nfailed: {failure}")
     for title, lines in (
-        ("targets not checked in this run", report.unmeasured(found, TARGETS)),
-        ("goals missed", report.missed(found, GOALS)),
-        ("REQUIREMENTS MISSED", report.missed(found, REQUIREMENTS)),
+        ("targets not checked in this run", report.unmeasured(results, TARGETS)),
+        ("goals missed", report.missed(results, GOALS)),
+        ("REQUIREMENTS MISSED", report.missed(results, REQUIREMENTS)),
     ):
         if lines:
             print(f"\n{title}:\n  " + "\n  ".join(lines))
-
-
-def _write(directory: Path, found: RunResults, tables: dict[str, str], about: dict[str, object]) -> None:
-    rows = report.rows(found, TARGETS)
-    written = [report.write(directory, report.document(found, rows, about) | {"tables": tables})]
-    try:
-        written += plots.draw(directory, found, rows)
-    except ImportError:
-        print("\nno charts: matplotlib is missing (bench/prepare installs it)")
-    print("\nwrote " + ", ".join(str(path) for path in written))
 
 
 if __name__ == "__main__":

@@ -8,11 +8,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import plots
+from bench import plots, report
 from bench.features import FEATURES
 from bench.model import ASYNCIO, COMPILED, GRANTS, GVISOR, JUNEAU, NO_KERNEL_CACHE, ROOT, UVLOOP
-from bench.report import Samples, markdown, median_of, ratios_of
-from bench.targets import BRIDGE, COREDNS, DNSMASQ, ONE_NODE, TWO_NODES, UNBOUND, VXLAN
+from bench.ratios import RATIO_TITLE, Comparison, Samples, average, compare
+from bench.report import markdown, number
+from bench.targets import BRIDGE, COREDNS, DNSMASQ, ONE_NODE, TARGETS, TWO_NODES, UNBOUND, VXLAN
 
 RESULTS: Final = ROOT / "bench/results/latest.json"
 CHART: Final = ROOT / "docs/images/best-peer.svg"
@@ -42,7 +43,10 @@ _WEB: Final = {
     "tls-large": "plain ASGI with TLS, answers of 1 MiB",
 }
 SUBJECTS: Final = {
-    "Web applications, compared with kernel sockets": (
+    "Web applications with 20 ms between requests, compared with kernel sockets": tuple(
+        Line(f"{workload}-paced", _WEB[workload]) for workload in ("fastapi", "asgi", "http")
+    ),
+    "Web applications under full load, compared with kernel sockets": (
         *(Line(f"{workload}-cpu", title) for workload, title in _WEB.items()),
         Line("tls-memory", "idle TLS connection"),
     ),
@@ -135,47 +139,52 @@ def _subjects(results: dict[str, Any]) -> Iterator[str]:
 
 
 def bars(results: dict[str, Any]) -> list[plots.Bar]:
-    """Return juneau's speed in each workload of the chart, relative to the peer with the best median."""
-    found = []
+    """Return juneau's speed in each workload of the chart, relative to the peer with the best average."""
+    charted = []
     for workload, title, of, peers in _CHARTED:
-        samples, is_time = results["samples"].get(workload, {}), workload in _TIMES
-        medians = {peer: median for peer in peers if (median := median_of(samples.get(peer, [])))}
-        if not medians:
+        samples = results["samples"].get(workload, {})
+        means = {peer: mean for peer in peers if (mean := average(samples.get(peer, [])))}
+        if not means:
             continue
-        best = (min if is_time else max)(medians, key=medians.__getitem__)
-        line = Line(workload, title, best)
-        ratios = _ratio(results, line, of), _ratio(results, line, COMPILED)
-        pure, compiled = (1 / ratio if ratio and is_time else ratio for ratio in ratios)
-        if pure is not None:
-            found.append(plots.Bar(title, best, pure, compiled))
-    return found
+
+        builds = [samples.get(build, []) for build in (of, COMPILED)]
+        if workload in _TIMES:
+            best = min(means, key=means.__getitem__)
+            pure, compiled = (compare(samples[best], ours) for ours in builds)
+        else:
+            best = max(means, key=means.__getitem__)
+            pure, compiled = (compare(ours, samples[best]) for ours in builds)
+
+        if pure.ratio:
+            charted.append(plots.Bar(title, best, pure, compiled if compiled.ratio else None))
+    return charted
 
 
 def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
     """Return the cells by their columns' titles."""
-    samples = results["samples"].get(line.workload, {})
-    ours = median_of(samples.get(line.of, []))
-    ratio = _ratio(results, line, line.of)
-    compiled = _ratio(results, line, COMPILED) if line.of == JUNEAU else None
+    comparison = _compare(results, line, line.of)
     return {
         "": f"{line.title}, {results['units'][line.workload]}",
-        "juneau": _number(ours),
+        "juneau": number(comparison.ours),
         "compared with": f"juneau, {line.against}" if line.against in results["samples"] else line.against,
-        "its result": _number(median_of(_theirs(results, line, line.of))),
-        "ratio": _number(ratio),
-        "compiled": _number(compiled),
+        "its result": number(comparison.theirs),
+        RATIO_TITLE: str(comparison),
+        "ratio, compiled": str(_compare(results, line, COMPILED)) if line.of == JUNEAU else "–",
     }
 
 
 def _headline(results: dict[str, Any], workload: str) -> dict[str, str]:
-    peers = {"juneau": JUNEAU, "compiled": COMPILED, "gVisor": GVISOR, "kernel sockets, uvloop": UVLOOP}
-    samples = results["samples"][workload]
-    figures = {title: _number(median_of(samples.get(peer, []))) for title, peer in peers.items()}
-    return {"": f"{_TCP[workload]}, {results['units'][workload]}"} | figures
+    """Return a row of the README, with the same ratios as the reference."""
+    cells = {"": _TCP[workload]}
+    for peer_title, peer in (("kernel sockets", UVLOOP), ("gVisor", GVISOR)):
+        line = Line(workload, _TCP[workload], peer)
+        cells[f"compiled ÷ {peer_title}"] = str(_compare(results, line, COMPILED))
+        cells[f"interpreted ÷ {peer_title}"] = str(_compare(results, line, JUNEAU))
+    return cells
 
 
-def _ratio(results: dict[str, Any], line: Line, of: str) -> float | None:
-    return median_of(ratios_of(results["samples"][line.workload].get(of, []), _theirs(results, line, of)))
+def _compare(results: dict[str, Any], line: Line, of: str) -> Comparison:
+    return compare(results["samples"][line.workload].get(of, []), _theirs(results, line, of))
 
 
 def _theirs(results: dict[str, Any], line: Line, of: str) -> Samples:
@@ -184,25 +193,31 @@ def _theirs(results: dict[str, Any], line: Line, of: str) -> Samples:
     return samples[workload].get(peer, [])
 
 
-def _number(value: float | None) -> str:
-    if value is None:
-        return "–"
-    return f"{value:,.0f}" if value >= 10 else f"{value:.2f}"
-
-
 def _table(rows: Sequence[Mapping[str, str]]) -> str:
     return markdown(list(rows[0]), (row.values() for row in rows)) + "\n" if rows else ""
 
 
-def write() -> None:
-    results = json.loads(RESULTS.read_text())
+def write_pages(results: dict[str, Any]) -> None:
     for path, text in documents(results).items():
         path.write_text(text)
+
+
+def draw_charts(results: dict[str, Any], directory: Path) -> None:
+    """Draw the charts of a run into `directory`. For the stored run, draw the manual's chart too."""
+    restored = report.restore(results)
     try:
-        plots.best_peer(CHART, bars(results))
+        plots.draw(directory, restored, report.rows(restored, TARGETS))
+        if directory == RESULTS.parent:
+            plots.best_peer(CHART, bars(results))
     except ImportError:
-        print(f"{CHART} was not redrawn: matplotlib is missing (bench/prepare installs it)")
+        print("no charts: matplotlib is missing (bench/prepare installs it)")
+
+
+def main() -> None:
+    results = json.loads(RESULTS.read_text())
+    write_pages(results)
+    draw_charts(results, RESULTS.parent)
 
 
 if __name__ == "__main__":
-    write()
+    main()

@@ -18,7 +18,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 import yaml
@@ -29,7 +28,8 @@ from bench.model import ROOT, Settings
 from bench.netns import ip, namespace
 from bench.peers.juneau import lab
 from bench.peers.nameserver import node_nameserver
-from bench.report import markdown
+from bench.ratios import RATIO_TITLE, compare, in_turn
+from bench.report import markdown, number
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
@@ -99,7 +99,7 @@ def rates(
 ) -> list[float]:
     seconds = dict.fromkeys(threads, 0.0)
     for turn, at in enumerate(range(0, len(names), _TURN)):
-        for thread in threads if turn % 2 else reversed(threads):
+        for thread in in_turn(threads, turn):
             seconds[thread] += thread.submit(visit, names[at : at + _TURN], listener).result()
     return [len(names) / each for each in seconds.values()]
 
@@ -122,11 +122,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         lost = [thread.submit(lost_syns).result() for thread in threads]
     rows = []
     for title, samples in found.items():
-        ratios = [named / plain for named, plain in samples]
-        speeds = (f"{median(each):,.0f}" for each in zip(*samples, strict=True))
-        rows.append([f"connections/s, {title}", *speeds, *(f"{of(ratios):.2f}" for of in (median, min, max))])
-    rows.append(["lost SYNs", *map(str, lost), "", "", ""])
-    print(markdown(("", "by name", "open gateway", "ratio", "min", "max"), rows))
+        rate = compare(*zip(*samples, strict=True))
+        rows.append([f"connections/s, {title}", number(rate.ours), number(rate.theirs), str(rate)])
+    rows.append(["lost SYNs", *map(str, lost), ""])
+    print(markdown(("", "by name", "open gateway", RATIO_TITLE), rows))
 
 
 if __name__ == "__main__":

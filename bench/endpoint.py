@@ -1,8 +1,8 @@
 """Measure VpcEndpoints with iperf3: `python -m bench.endpoint [--rounds 5] [--seconds 2]`.
 
 The baseline is the same flow without NAT: the kernel routes it to a Pod like the backend, or to the backend
-itself if that is in the cluster network. Both are interleaved, and a ratio is the median of those of the
-rounds. The last column is the ratio of bytes per second of CPU time, which other load hardly changes.
+itself if that is in the cluster network. Both are interleaved, and `bench.ratios` compares
+them. The last column is the ratio of bytes per second of CPU time, which other load hardly changes.
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from statistics import median
 from typing import Any, Final, NamedTuple
 
-from bench import cpus
+from bench import cpus, ratios
 from bench.model import ROOT, BenchError, Settings, run
 from bench.netns import VethEnd, add_veth, ip, namespace, within
 from bench.peers.juneau import lab
 from bench.peers.process import installed, serving
-from bench.report import markdown
+from bench.report import markdown, number
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import find_pod
@@ -140,15 +139,15 @@ def sample(end: Any, *, is_reversed: bool) -> Sample:
 def measure(pair: Pair, settings: Settings, rounds: int, seconds: int) -> Iterator[list[str]]:
     """Yield a row for each workload."""
     for workload, options in WORKLOADS.items():
-        found: dict[Route, list[Sample]] = {route: [] for route in pair}
-        for number in range(rounds):
-            for route in pair if number % 2 else reversed(pair):
-                found[route].append(measured(route, settings, seconds, options))
-        speeds, per_cpu = ([[one[i] for one in found[route]] for route in pair] for i in (0, 1))
-        ratios = [one / base for one, base in zip(*speeds, strict=True)]
-        by_cpu = median(one / base for one, base in zip(*per_cpu, strict=True))
-        figures = (*map(median, speeds), median(ratios), min(ratios), max(ratios), by_cpu)
-        yield [f"{pair.endpoint.name}, {workload}", *(f"{figure:.2f}" for figure in figures)]
+        samples: dict[Route, list[Sample]] = {route: [] for route in pair}
+        for round_number in range(rounds):
+            for route in ratios.in_turn(pair, round_number):
+                samples[route].append(measured(route, settings, seconds, options))
+
+        speed = ratios.compare(*([one.gbit_s for one in samples[route]] for route in pair))
+        by_cpu = ratios.compare(*([one.gb_per_cpu_s for one in samples[route]] for route in pair))
+        title = f"{pair.endpoint.name}, {workload}"
+        yield [title, number(speed.ours), number(speed.theirs), str(speed), str(by_cpu)]
 
 
 def compare(
@@ -168,7 +167,7 @@ def compare(
         for server in {route.server for pair in found for route in pair}:
             stack.enter_context(iperf(server, settings))
         rows = [row for pair in found for row in measure(pair, settings, options.rounds, options.seconds)]
-    print(markdown(("Gbit/s", *titles, "ratio", "min", "max", "by CPU time"), rows))
+    print(markdown(("Gbit/s", *titles, ratios.RATIO_TITLE, "by CPU time"), rows))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

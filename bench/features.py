@@ -1,19 +1,20 @@
 """Benchmarks of single features, which a complete run of `make bench` includes.
 
-Each is a module of this package that builds its own topology, and whose `main` prints one Markdown table.
+Each is a module of this package that builds its own topology, and prints one Markdown table. It runs in a
+process of its own, so that one that fails or hangs costs only its own table.
 """
 
 from __future__ import annotations
 
 import sys
-from contextlib import redirect_stdout
-from importlib import import_module
-from io import StringIO
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from bench.model import BenchError, Unavailable
+from bench.model import BenchError, python_module, run
 
 _QUICK: Final = "--rounds=2"
+_TIMEOUT_S: Final = 300
+_CLEAN_UP_S: Final = 60
 
 
 class Feature(NamedTuple):
@@ -33,15 +34,18 @@ FEATURES: Final = {
 }
 
 
-def measure(failed: list[str], *, quick: bool) -> dict[str, str]:
-    """Return the tables by module. One that fails has none, and its error is added to `failed`."""
-    tables = {}
-    for name, feature in FEATURES.items():
+def measure(names: Iterable[str], failed: list[str], *, quick: bool) -> Iterator[tuple[str, str]]:
+    """Yield each name with its table. One that fails has none, and its error is added to `failed`."""
+    # SIGINT lets a benchmark stop its lab.
+    limited = ["timeout", "--foreground", "--signal=INT", f"--kill-after={_CLEAN_UP_S}", str(_TIMEOUT_S)]
+    for name in names:
         print(f"bench.{name}", file=sys.stderr, flush=True)
+        command = [*limited, *python_module(f"bench.{name}"), *FEATURES[name].options]
+        if quick:
+            command.append(_QUICK)
+
         try:
-            with redirect_stdout(StringIO()) as table:
-                import_module(f"bench.{name}").main([*feature.options, *[_QUICK] * quick])
-            tables[name] = table.getvalue()
-        except (BenchError, Unavailable, OSError) as error:
+            yield name, run(*command, timeout=_TIMEOUT_S + 2 * _CLEAN_UP_S)
+        except BenchError as error:
+            print(f"bench.{name} failed: {error}", file=sys.stderr, flush=True)
             failed.append(f"bench.{name}: {error}")
-    return tables

@@ -17,14 +17,14 @@ from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Network
 from itertools import cycle, islice
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 from bench.endpoint import attached
 from bench.model import ROOT, BenchError, Settings
 from bench.netns import ip
 from bench.peers.juneau import lab
-from bench.report import markdown
+from bench.ratios import RATIO_TITLE, compare, in_turn
+from bench.report import markdown, number
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import StateDir, find_pod
@@ -66,17 +66,16 @@ def measure(up: LabSettings, outside: str, destinations: int, rounds: int) -> li
     rates: dict[str, list[float]] = {name: [] for name in MODES}
     set_netns(f"/run/netns/{outside}")
     with socket.create_server(("", 0)) as listener:
-        for number in range(rounds):
-            for name in sorted(MODES, reverse=bool(number % 2)):
+        for round_number in range(rounds):
+            for name in in_turn(MODES, round_number):
                 rates[name].append(rate(find_pod(up, name).netns, listener, addresses))
             time.sleep(_PAUSE_S)
         logged = logged_connections(up, listener.getsockname()[1])
     if not logged:
         raise BenchError("the flow log has none of the connections")
-    off, on = rates.values()
-    ratio = median(one / base for one, base in zip(on, off, strict=True))
+    comparison = compare(rates["logged"], rates["plain"])
     share = f"{logged / (rounds * _CONNECTIONS):.0%}"
-    return [f"{destinations:,}", f"{median(off):,.0f}", f"{median(on):,.0f}", f"{ratio:.2f}", share]
+    return [f"{destinations:,}", number(comparison.ours), number(comparison.theirs), str(comparison), share]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -94,7 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             ip(outside, f"route add local {_SERVERS} dev eth0")
             ip(node_netns(up.name), f"route add {_SERVERS} via 10.9.2.2")
             rows = [thread.submit(measure, up, outside, count, rounds).result() for count in (100, 1_000)]
-    print(markdown(("destinations", "no log, /s", "log, /s", "ratio", "logged"), rows))
+    print(markdown(("destinations", "log, /s", "no log, /s", RATIO_TITLE, "logged"), rows))
 
 
 if __name__ == "__main__":

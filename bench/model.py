@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -159,6 +160,7 @@ class Workload:
     unit: str
     better: Literal["higher", "lower"]
     peers: tuple[str, ...]
+    """In the order of their measurements. The two sides of an important ratio should be neighbours."""
     measure: Callable[[Peer, float], Sample]
     """Measure the peer for about the given number of seconds. Raises BenchError."""
     what: str = ""
@@ -209,6 +211,12 @@ def run(*command: str, timeout: float = 60) -> str:
     if done.returncode:
         raise BenchError(f"{_shown(command)}: exit {done.returncode}: {done.stderr.strip()}")
     return done.stdout
+
+
+def python_module(name: str) -> list[str]:
+    """Return the command that runs a module of the checkout, from any directory."""
+    path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
+    return ["env", f"PYTHONPATH={path}", sys.executable, "-m", name]
 
 
 def _shown(command: Sequence[str]) -> str:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from bench.model import JUNEAU
+from bench.ratios import Comparison
 from bench.report import Row
 from bench.run import RunResults
 
@@ -20,8 +21,8 @@ class Bar(NamedTuple):
 
     title: str
     peer: str
-    pure: float
-    compiled: float | None
+    pure: Comparison
+    compiled: Comparison | None
 
 
 def draw(directory: Path, found: RunResults, rows: Sequence[Row]) -> list[Path]:
@@ -42,37 +43,55 @@ def best_peer(path: Path, bars: Sequence[Bar]) -> None:
     axes, height = figure.subplots(), 0.38
     pure = {at - (height / 2 if bar.compiled else 0): bar.pure for at, bar in enumerate(bars)}
     compiled = {at + height / 2: bar.compiled for at, bar in enumerate(bars) if bar.compiled}
-    for label, color, ratios in (("juneau", _PURE, pure), ("juneau, compiled", _COMPILED, compiled)):
-        drawn = axes.barh(list(ratios), list(ratios.values()), height, color=color, label=label)
+    for label, color, speeds in (("juneau", _PURE, pure), ("juneau, compiled", _COMPILED, compiled)):
+        if not speeds:
+            continue
+        ratios = [speed.ratio or 0.0 for speed in speeds.values()]
+        whiskers = _whiskers(speeds.values())
+        drawn = axes.barh(
+            list(speeds), ratios, height, xerr=whiskers, color=color, label=label, error_kw={"lw": 0.8}
+        )
         axes.bar_label(drawn, fmt="%.2f", padding=3, fontsize=8, bbox={"color": "white", "pad": 0})
     axes.axvline(1, color=_TARGET, lw=1, zorder=0, label="the best peer")
     axes.set_yticks(range(len(bars)), [f"{bar.title} ({bar.peer})" for bar in bars], fontsize=9)
     axes.set_ylim(len(bars) - 0.4, -0.6)
-    axes.set_xlabel("speed relative to the best peer, which is in parentheses; longer is faster")
+    axes.set_xlabel("speed relative to the best peer (in parentheses), with 95 % intervals")
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside upper right", ncols=3, frameon=False)
     with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "juneau"}):  # equal results, equal files
         figure.savefig(path, metadata={"Date": None})
 
 
+def _whiskers(comparisons: Iterable[Comparison | Row]) -> list[list[float]]:
+    """Return how far the intervals reach below and above their ratios, as matplotlib's `xerr`."""
+    below, above = [], []
+    for comparison in comparisons:
+        ratio = comparison.ratio or 0.0
+        low, high = comparison.interval or (ratio, ratio)
+        below.append(abs(ratio - low))
+        above.append(abs(high - ratio))
+    return [below, above]
+
+
 def _ratios(path: Path, rows: Sequence[Row]) -> list[Path]:
-    """Draw a bar per target, with whiskers from the lowest to the highest round and a mark at the target."""
+    """Draw a bar per target, with whiskers for its interval and a mark at the target."""
     from matplotlib import pyplot
 
-    judged = [row for row in rows if row.ratio and row.judged and row.spread][::-1]
+    judged = [row for row in rows if row.ratio and row.judged][::-1]
     if not judged:
         return []
     figure, axes = pyplot.subplots(figsize=(9, 1.2 + 0.42 * len(judged)), layout="constrained")
     for at, row in enumerate(judged):
-        ratio, spread = row.ratio or 0.0, row.spread or (0.0, 0.0)
-        whiskers = [[max(ratio - spread[0], 0)], [max(spread[1] - ratio, 0)]]
+        whiskers = _whiskers([row])
         color = _HELD if row.held else _MISSED
-        axes.barh(at, ratio, xerr=whiskers, color=color, height=0.6, error_kw={"lw": 1, "capsize": 3})
+        axes.barh(
+            at, row.ratio or 0.0, xerr=whiskers, color=color, height=0.6, error_kw={"lw": 1, "capsize": 3}
+        )
         axes.plot(float(row.target.split()[-1]), at, marker="|", markersize=18, mew=2, color=_TARGET)
     labels = [f"{row.workload}, {row.target}\n{row.of} ÷ {row.against}" for row in judged]
     axes.set_yticks(range(len(judged)), labels, fontsize=7)
     axes.set_xscale("log")
-    axes.set_title("ratio (log scale); green: target met; mark: target; whiskers: min and max", fontsize=9)
+    axes.set_title("ratio (log scale); green: target met; mark: target; whiskers: 95 % interval", fontsize=9)
     return _save(figure, path)
 
 

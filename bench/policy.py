@@ -2,7 +2,7 @@
 
 Three namespaces have a client, a server, and 0, 10 or 1,000 policies. Each policy selects both Pods, in both
 directions. One thread plays both ends, so there is no waiting that could hide a cost. The namespaces are
-interleaved in short rounds, and a ratio is the median of those of the rounds. Rates are per second of that
+interleaved in short rounds, and `bench.ratios` compares them. Rates are per second of that
 thread's CPU time, which includes the kernel's work for its packets, and which other load hardly changes.
 """
 
@@ -23,9 +23,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from bench import ratios
 from bench.model import BenchError, Settings
 from bench.peers.juneau import lab
-from bench.report import markdown
+from bench.report import markdown, number
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.store.api_requests import SocketConnection
@@ -57,8 +58,8 @@ def objects(count: int) -> Iterator[Item]:
         metadata = {"name": role, "namespace": name, "labels": {"app": role}, "annotations": notes}
         containers = [{"name": "idle", "image": "none", "command": ["sleep", "infinity"]}]
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": containers}}
-    for number in range(1, count + 1):
-        yield policy(count, f"p{number}", PORT if number == count else 10_000 + 2 * number)
+    for index in range(1, count + 1):
+        yield policy(count, f"p{index}", PORT if index == count else 10_000 + 2 * index)
 
 
 def policy(count: int, name: str, port: int) -> Item:
@@ -154,16 +155,15 @@ def rate(pair: Pair, workload: Workload, seconds: float) -> float:
 
 def compare(pairs: Mapping[int, Pair], rounds: int, seconds: float) -> Iterator[list[str]]:
     """Yield a row for each workload: the rate without policies, and the ratios to it."""
+    none, few, many = COUNTS
     for name, workload in WORKLOADS.items():
         rates: dict[int, list[float]] = {count: [] for count in pairs}
-        for number in range(rounds):
-            first = number % len(COUNTS)
-            for count in (*COUNTS[first:], *COUNTS[:first]):
+        for round_number in range(rounds):
+            for count in ratios.in_turn((few, none, many), round_number):
                 rates[count].append(rate(pairs[count], workload, seconds))
-        ratios = (
-            median(one / base for one, base in zip(rates[n], rates[0], strict=True)) for n in COUNTS[1:]
-        )
-        yield [name, f"{median(rates[0]):.1f}", *(f"× {ratio:.2f}" for ratio in ratios)]
+
+        cells = (f"× {ratios.compare(rates[count], rates[none])}" for count in (few, many))
+        yield [name, number(ratios.average(rates[none])), *cells]
 
 
 def wait_for(pair: Pair, port: int, *, passes: bool) -> float:
@@ -215,6 +215,7 @@ def measure(up: LabSettings, options: argparse.Namespace) -> None:
         cells = (f"{median(each[what]):.0f} ({max(each[what]):.0f})" for each in times)
         rows.append([f"{what} a flow, ms: median (max)", "", *cells])
     print(markdown(("policies", *(f"{count:,}" for count in COUNTS)), rows))
+    print("\nEach ratio is followed by its 95 % confidence interval.")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

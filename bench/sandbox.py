@@ -19,11 +19,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from bench.model import cpu_s_of, pss_kib_of, run
+from bench.ratios import average, compare, in_turn
 from bench.report import markdown, number
 from juneau.linux.libc import checked, libc
 
@@ -131,18 +131,12 @@ def _start(juneau: Sequence[str]) -> dict[str, float]:
     return found
 
 
-def _ratio(ours: list[float], theirs: list[float]) -> str:
-    """The median of the ratios of the rounds. A round in which the peer completed no work has none."""
-    ratios = [a / b for a, b in zip(ours, theirs, strict=True) if b]
-    return f"{median(ratios):.2f}" if ratios else "the peer failed"
-
-
 def _table(title: str, samples: dict[str, dict[str, list[float]]]) -> str:
     """The first column is juneau's."""
     ours, *others = samples
     rows = [
-        [label, *(number(median(samples[peer][label])) for peer in samples)]
-        + [_ratio(own, samples[peer][label]) for peer in others]
+        [label, *(number(average(samples[peer][label])) for peer in samples)]
+        + [str(compare(own, samples[peer][label])) for peer in others]
         for label, own in samples[ours].items()
     ]
     return markdown([title, *samples, *(f"÷ {peer}" for peer in others)], rows)
@@ -167,11 +161,13 @@ def main() -> None:
         run("sh", "-ec", script)
         starts: dict[str, Any] = defaultdict(lambda: defaultdict(list))
         work: dict[str, Any] = defaultdict(lambda: defaultdict(list))
-        for _ in range(options.rounds):
-            for peer, command in {"juneau": _JUNEAU, "before": options.before and [options.before]}.items():
+        releases = {"juneau": _JUNEAU, "before": options.before and [options.before]}
+        forwarders = ("juneau", *filter(shutil.which, ("slirp4netns", "pasta")))
+        for round_number in range(options.rounds):
+            for peer, command in in_turn(releases.items(), round_number):
                 for label, value in (_start(command) if command else {}).items():
                     starts[peer][label].append(value)
-            for peer in ("juneau", *filter(shutil.which, ("slirp4netns", "pasta"))):
+            for peer in in_turn(forwarders, round_number):
                 with _forwarded(peer) as (client, pid):
                     for word, label in _WORK.items():
                         before = cpu_s_of(pid)

@@ -4,8 +4,8 @@ The client is always Linux with CUBIC, behind a TUN device with MTU 1,500. Needs
 
 Goodput: a relay runs `EmulatedLink` in both directions, between the client's TUN and the server: juneau, or
 Linux behind a second TUN. The link has 100 Mbit/s, and a queue of one bandwidth-delay product unless its name
-says otherwise. A transfer lasts --seconds from its connect, so slow start counts. A ratio is the median over
-the seeds. Runs on lossy links need little CPU, so several run at once.
+says otherwise. A transfer lasts --seconds from its connect, so slow start counts. Each seed is one round for
+`bench.ratios`. Runs on lossy links need little CPU, so several run at once.
 
 CPU: the server is directly on the client's TUN, and its CPU time for a bulk transfer is divided by the bytes.
 That includes the kernel's work within its system calls. --before names the checkout of an earlier release.
@@ -29,13 +29,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from io import FileIO
-from statistics import median
 from typing import Final, NamedTuple
 
 from bench.handler import STREAMS_PORT
 from bench.model import ROOT, BenchError, Unavailable, cpu_s_of, run
 from bench.peers import pytcp
 from bench.peers.process import made
+from bench.ratios import Comparison, compare, in_turn
 from bench.report import markdown, number
 from juneau.linux.libc import checked, libc
 from juneau.netstack.aio import EmulatedLink, Impairment, open_tun
@@ -168,20 +168,28 @@ def _pool(size: int) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(size, multiprocessing.get_context("forkserver"), max_tasks_per_child=1)
 
 
+def _compare_goodput(path: Path, seeds: int, seconds: float) -> list[Comparison]:
+    """Compare juneau with Linux in each direction."""
+    with _pool(12 if path.is_slow else 1) as pool:
+        runs = {
+            (command, mode, seed): pool.submit(goodput, path, command, seconds, seed, mode)
+            for command in _DIRECTIONS.values()
+            for seed in range(seeds)
+            for mode in in_turn(("fd", "linux"), seed)
+        }
+
+    def samples(command: str, mode: str) -> list[float]:
+        return [runs[command, mode, seed].result() for seed in range(seeds)]
+
+    return [compare(samples(command, "fd"), samples(command, "linux")) for command in _DIRECTIONS.values()]
+
+
 def goodput_table(names: Sequence[str], seeds: int, seconds: float) -> str:
     lines = []
     for name in names:
-        path, cells = PATHS[name], [name]
-        with _pool(12 if path.is_slow else 1) as pool:
-            started = [
-                [[pool.submit(goodput, path, command, seconds, seed, mode) for mode in ("fd", "linux")]
-                 for seed in range(seeds)]
-                for command in _DIRECTIONS.values()
-            ]  # fmt: skip
-        for runs in started:
-            pairs = [(ours.result(), linux.result()) for ours, linux in runs]
-            ratio = median(ours / linux for ours, linux in pairs if linux)
-            cells += [number(median(linux for _, linux in pairs)), f"{ratio:.2f}"]
+        cells = [name]
+        for comparison in _compare_goodput(PATHS[name], seeds, seconds):
+            cells += [number(comparison.theirs), str(comparison)]
         print(*cells, sep="; ", file=sys.stderr)
         lines.append(cells)
     return markdown(
@@ -209,20 +217,27 @@ def cpu_table(rounds: int, seconds: float, before: str) -> str:
             servers[name] = [made(name, program), *arguments], ""
         except Unavailable as error:
             print(f"{name}: {error}", file=sys.stderr)
+
     with _pool(1) as pool:
-        started = [
-            {(name, command): pool.submit(cpu, *server, command, seconds)
-             for command in _DIRECTIONS.values() for name, server in servers.items()}
-            for _ in range(rounds)
-        ]  # fmt: skip
-    lines = [
-        [
-            name,
-            *(number(median(each[name, way].result() for each in started)) for way in _DIRECTIONS.values()),
-        ]
-        for name in servers
-    ]
-    return markdown(("µs of CPU for 1,500 bytes", *_DIRECTIONS), lines)
+        runs = {
+            (name, command, turn): pool.submit(cpu, *servers[name], command, seconds)
+            for turn in range(rounds)
+            for command in _DIRECTIONS.values()
+            for name in in_turn(servers, turn)
+        }
+
+    def samples(name: str, command: str) -> list[float]:
+        return [runs[name, command, turn].result() for turn in range(rounds)]
+
+    baseline = "juneau, `fd`"
+    lines = []
+    for name in servers:
+        cells = [name]
+        for command in _DIRECTIONS.values():
+            comparison = compare(samples(name, command), samples(baseline, command))
+            cells += [number(comparison.ours), "1" if name == baseline else str(comparison)]
+        lines.append(cells)
+    return markdown(("µs of CPU for 1,500 bytes", "sending", "÷ `fd`", "receiving", "÷ `fd`"), lines)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -4,8 +4,8 @@ cores: two VPCs call a handler that is bound by the CPU, with one worker and wit
 compared with that of two plain processes over one, which do the same work without a network.
 identity: connections a second of a handler that asks for its caller, and of one that does not.
 
-The cases alternate in short rounds, and a ratio is the median of those of the rounds. The exit status is 1 if
-it misses its target.
+The cases alternate in short rounds, and `bench.ratios` compares them. The exit status is 1 if the ratio
+misses its target.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 from bench import cpus
 from bench.model import ROOT, Peer, Settings
 from bench.peers.juneau import MANIFESTS, lab, pod
+from bench.ratios import RATIO_TITLE, Comparison, average, compare, in_turn
 from bench.worker_handlers import OFFSET, PORTS
 from bench.workloads.tcp import load
 
@@ -46,17 +46,17 @@ def clients(settings: Settings, workers: int) -> Iterator[list[Peer]]:
 
 
 def alternate(cases: Mapping[str, Callable[[], float]], rounds: int) -> list[tuple[float, ...]]:
-    """Return the rates of each round, after one to warm up. Print their medians."""
+    """Return the rates of each round, after one to warm up. Print their averages."""
     rates: dict[str, list[float]] = {name: [] for name in cases}
     for number in range(rounds + 1):
-        for name in reversed(rates) if number % 2 else rates:
+        for name in in_turn(rates, number):
             rates[name].append(cases[name]())
     for name, found in rates.items():
-        print(f"{name}: {median(found[1:]):,.0f} /s")
+        print(f"{name}: {average(found[1:]):,.0f} /s")
     return list(zip(*rates.values(), strict=True))[1:]
 
 
-def cores(rounds: int, seconds: float) -> float:
+def cores(rounds: int, seconds: float) -> Comparison:
     requests = load("busy", "per_s", "many", "-c", "2")
 
     def plain(process: subprocess.Popen[str]) -> float:
@@ -82,16 +82,18 @@ def cores(rounds: int, seconds: float) -> float:
             ]
             cases[f"processes={count}"] = partial(together, [partial(plain, each) for each in processes])
         speed_ups = [(w2 / w1, p2 / p1) for w1, p1, w2, p2 in alternate(cases, rounds)]
-    print("speed-up: workers {:.2f}, processes {:.2f}".format(*map(median, zip(*speed_ups, strict=True))))
-    return median(workers / processes for workers, processes in speed_ups)
+    speed_up = compare(*zip(*speed_ups, strict=True))
+    print(f"speed-up: workers {speed_up.ours:.2f}, processes {speed_up.theirs:.2f}")
+    return speed_up
 
 
-def identity(rounds: int, seconds: float) -> float:
+def identity(rounds: int, seconds: float) -> Comparison:
     with clients(Settings(), 1) as (peer, _):
         cases = {
             name: partial(load(name, "per_s", "crr"), peer, seconds) for name in ("anonymous", "identified")
         }
-        return median(identified / anonymous for anonymous, identified in alternate(cases, rounds))
+        anonymous, identified = zip(*alternate(cases, rounds), strict=True)
+    return compare(identified, anonymous)
 
 
 def main() -> int:
@@ -103,9 +105,9 @@ def main() -> int:
     if options.rounds < 1 or options.seconds <= 0:
         parser.error("--rounds and --seconds must be above 0")
     with cpus.awake():
-        ratio = {"cores": cores, "identity": identity}[options.what](options.rounds, options.seconds)
-    print(f"ratio: {ratio:.3f}, target: {TARGETS[options.what]}")
-    return int(ratio < TARGETS[options.what])
+        comparison = {"cores": cores, "identity": identity}[options.what](options.rounds, options.seconds)
+    print(f"{RATIO_TITLE}: {comparison}, target: {TARGETS[options.what]}")
+    return int(comparison.ratio is None or comparison.ratio < TARGETS[options.what])
 
 
 if __name__ == "__main__":

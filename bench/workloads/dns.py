@@ -9,8 +9,9 @@ from itertools import count, islice
 from typing import Final
 
 from bench.model import BEFORE, COMPILED, GRANTS, JUNEAU, NO_KERNEL_CACHE, BenchError, Metric, Peer, Workload
-from bench.peers.dns import NAMES, NEW_DOMAIN, PEERS, dnsmasq
+from bench.peers.dns import NAMES, NEW_DOMAIN
 from bench.peers.process import installed
+from bench.targets import COREDNS, DNSMASQ, UNBOUND
 from bench.workloads import lookups
 
 CLIENTS: Final = 8
@@ -28,7 +29,7 @@ FORWARDED: Final = 96
 GRANTED: Final = 5_000
 """Names: more than juneau and dnsmasq cache, and within a VPC's quota of grants."""
 _NUMBERS: Final = count(GRANTED)
-_ALL: Final = (JUNEAU, COMPILED, NO_KERNEL_CACHE, *PEERS)
+_ALL: Final = (NO_KERNEL_CACHE, JUNEAU, UNBOUND, COMPILED, BEFORE, DNSMASQ, COREDNS)
 
 
 def measure(peer: Peer, seconds: float) -> dict[str, float]:
@@ -128,18 +129,18 @@ WORKLOADS: Final = (
         f"cached answers, none lost; {len(NAMES)} names, dnsperf with {OUTSTANDING} queries in flight",
     ),
     _workload("dns-mixed", measure_mixed, "A and AAAA, half of the names do not exist"),
-    _workload("dns-missing", measure_missing, f"{len(MISSING)} names that do not exist", (*_ALL, BEFORE)),
+    _workload("dns-missing", measure_missing, f"{len(MISSING)} names that do not exist"),
     _workload(
         "dns-forwarded",
         measure_forwarded,
         "new names, which an upstream server answers",
-        (JUNEAU, COMPILED, BEFORE, *PEERS),
+        (COREDNS, JUNEAU, DNSMASQ, COMPILED, BEFORE, UNBOUND),
     ),
     _workload(
         "dns-granted",
         measure_granted,
         "forwarded names with allowlist, grants and flow log",
-        (GRANTS, dnsmasq.name),
+        (GRANTS, DNSMASQ),
     ),
     *lookups.WORKLOADS,
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from functools import partial
 from typing import Final
@@ -13,7 +14,7 @@ CONNECTIONS: Final = 8
 TIMEOUT_S: Final = 10
 """Time after which wrk counts a request as failed."""
 GRACE_S: Final = 60.0
-PEERS: Final = (JUNEAU, COMPILED, BEFORE, UVLOOP)
+PEERS: Final = (JUNEAU, UVLOOP, COMPILED, BEFORE)
 
 
 def measure(
@@ -21,13 +22,19 @@ def measure(
 ) -> dict[str, float]:
     """`closes`: each request has its own connection. Raises BenchError if a request failed."""
     address, port = peer.at(service)
-    duration = max(1, round(seconds))  # wrk accepts whole seconds only
+    duration = math.ceil(seconds)
     load = ["-t", "1", "-c", str(CONNECTIONS), "-d", f"{duration}s", "--timeout", f"{TIMEOUT_S}s"]
     if closes:
         load += ["-H", "Connection: close"]
     url = f"{'https' if service == 'tls' else 'http'}://{address}:{port}{path}"
+
+    command = [installed("wrk"), *load, url]
+    if seconds < duration:
+        # wrk accepts only whole seconds, but it also prints its report when it is interrupted.
+        command = ["timeout", "--foreground", "--preserve-status", "--signal=INT", f"{seconds:g}", *command]
+
     before = peer.cpu_s()
-    requests, rate = parse(peer.client(installed("wrk"), *load, url, timeout=duration + GRACE_S))
+    requests, rate = parse(peer.client(*command, timeout=duration + GRACE_S))
     return {name: rate, f"{name}-cpu": (peer.cpu_s() - before) * 1e6 / requests}
 
 
@@ -63,7 +70,7 @@ def _workload(
 
 
 WORKLOADS: Final = (
-    _workload("http", "http", "an aiohttp application", peers=(*PEERS, ASYNCIO)),
+    _workload("http", "http", "an aiohttp application", peers=(ASYNCIO, *PEERS)),
     _workload("fastapi", "fastapi", "a FastAPI application on uvicorn"),
     _workload("asgi", "asgi", "a plain ASGI application on uvicorn"),
     _workload("asgi-close", "asgi", "the same, with a connection for each request", closes=True),

@@ -98,7 +98,7 @@ def _tap_queue(enter: Sequence[str]) -> int:
     return int(link["link_index"]) % PlaneSettings().tap_queues
 
 
-_PEERS: Final = (JUNEAU, COMPILED, NO_KERNEL_CACHE, dns.unbound.name)
+_PEERS: Final = (NO_KERNEL_CACHE, JUNEAU, dns.unbound.name, COMPILED)
 WORKLOADS: Final = (
     Workload(
         name="lookups",
@@ -114,20 +114,20 @@ WORKLOADS: Final = (
         ),
     ),
     Workload(
-        name="lookups-unpinned",
-        unit="lookups/s",
-        better="higher",
-        peers=_PEERS,
-        measure=measure_unpinned,
-        what="the same, with server and clients free to use all CPUs",
-    ),
-    Workload(
         name="lookups-churn",
         unit="lookups/s",
         better="higher",
         peers=(JUNEAU, COMPILED, BEFORE),
         measure=measure_with_churn,
         what="as lookups, while their VPC gets a new Pod each second",
+    ),
+    Workload(
+        name="lookups-unpinned",
+        unit="lookups/s",
+        better="higher",
+        peers=_PEERS,
+        measure=measure_unpinned,
+        what="the same, with server and clients free to use all CPUs",
     ),
     Workload(
         name="lookup-time",

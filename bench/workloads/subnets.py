@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
-import sys
 from typing import Final
 
-from bench.model import JUNEAU, ROOT, Metric, Peer, Sample, Workload, run
+from bench.model import JUNEAU, Metric, Peer, Sample, Workload, python_module, run
 
 COUNTS: Final = (1_000, 100, 10, 1)
 _TIMEOUT_S: Final = 180.0
@@ -15,8 +13,7 @@ _TIMEOUT_S: Final = 180.0
 
 def _register(peer: Peer, seconds: float) -> Sample:
     """Ignores `seconds`: it runs until all bindings are made."""
-    environment = f"PYTHONPATH={ROOT}{os.pathsep}{os.environ.get('PYTHONPATH', '')}".rstrip(os.pathsep)
-    command = ("env", environment, sys.executable, "-m", "bench.bind_subnets")
+    command = python_module("bench.bind_subnets")
     found = {count: json.loads(run(*command, str(count), timeout=_TIMEOUT_S)) for count in COUNTS}
     return {
         "register": found[1_000]["seconds"],

@@ -10,8 +10,8 @@ from bench.model import ASYNCIO, BEFORE, COMPILED, JUNEAU, NO_OFFLOAD, UVLOOP, P
 from bench.peers.gvisor import SET_UPS
 from bench.targets import PYTCP
 
-KERNEL: Final = (JUNEAU, UVLOOP, ASYNCIO)
-MAIN: Final = (JUNEAU, COMPILED, UVLOOP, ASYNCIO)
+KERNEL: Final = (ASYNCIO, JUNEAU, UVLOOP)
+MAIN: Final = (ASYNCIO, JUNEAU, UVLOOP, COMPILED)
 JUDGED: Final = (*MAIN, BEFORE, *SET_UPS)
 GRACE_S: Final = 20.0
 
@@ -44,7 +44,7 @@ WORKLOADS: Final[tuple[Workload, ...]] = (
         "higher",
         load("streams", "mbit_s", "up"),
         "bulk Pod → VIP, a StreamReader reads 64 KiB at a time; counted by the server",
-        (*JUDGED, NO_OFFLOAD, PYTCP),
+        (PYTCP, NO_OFFLOAD, *JUDGED),
     ),
     _workload(
         "down",
@@ -52,7 +52,7 @@ WORKLOADS: Final[tuple[Workload, ...]] = (
         "higher",
         load("streams", "mbit_s", "down"),
         "bulk VIP → Pod, a StreamWriter writes 64 KiB and drains",
-        (*JUDGED, NO_OFFLOAD, PYTCP),
+        (PYTCP, NO_OFFLOAD, *JUDGED),
     ),
     _workload(
         "protocol-up",
@@ -74,7 +74,7 @@ WORKLOADS: Final[tuple[Workload, ...]] = (
         "higher",
         load("streams", "per_s", "crr"),
         "connect, one byte each way, close; one after another",
-        (*JUDGED, PYTCP),
+        (PYTCP, *JUDGED),
     ),
     _workload(
         "connects-8", "/s", "higher", load("streams", "per_s", "crr", "-c", "8"), "the same, eight at once"
@@ -85,7 +85,7 @@ WORKLOADS: Final[tuple[Workload, ...]] = (
         "lower",
         load("streams", "p50_us", "rr"),
         "one-byte round trip, median",
-        (*JUDGED, PYTCP),
+        (PYTCP, *JUDGED),
     ),
     _workload(
         "many-100",

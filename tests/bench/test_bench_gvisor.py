@@ -12,7 +12,7 @@ from bench.run import RunResults
 
 
 @pytest.mark.parametrize(("better", "best"), [("higher", [5, None, 6]), ("lower", [1, 2, 9])])
-def test_the_set_up_with_the_best_median_counts_in_all_rounds(better, best):
+def test_the_set_up_with_the_best_average_counts_in_all_rounds(better, best):
     samples = {
         f"{GVISOR}, erratic": [1, 2, 9],
         f"{GVISOR}, steady": [5, None, 6],

@@ -15,22 +15,24 @@ from bench.workloads import WORKLOADS
 from tests.bench.bench_samples import found
 
 
-def test_the_ratio_is_the_median_of_the_ratios_of_each_round():
-    """Not the ratio of the medians: a slow round counts as much as a fast one."""
-    samples = found(up={JUNEAU: [10, 2, 40], UVLOOP: [5, 2, 10]})
-    [row] = report.rows(samples, [])
-    assert (row.median, row.against_median) == (10, 5)
-    assert row.ratio == 2.0
-    assert row.spread == (1.0, 4.0)
-    samples = found(up={JUNEAU: [10, 30, 10], UVLOOP: [10, 10, 5]})
-    assert report.rows(samples, [])[0].ratio == 2.0  # the ratio of the medians would be 1.0
+def test_the_figures_of_a_row_agree_with_its_ratio():
+    [row] = report.rows(found(up={JUNEAU: [2, 32, 8], UVLOOP: [1, 4, 16]}), [])
+    assert (row.result, row.against_result, row.ratio) == (8, 4, 2)
 
 
-def test_a_round_that_failed_for_one_peer_has_no_ratio():
+def test_a_round_that_failed_for_one_peer_counts_for_neither():
     [row] = report.rows(found(up={JUNEAU: [10, None, 30], UVLOOP: [5, 1, None]}), [])
-    assert row.ratio == 2.0
-    assert row.median == 20
-    assert row.raw == [10, None, 30]
+    assert (row.result, row.against_result, row.ratio, row.interval) == (10, 5, 2, None)
+
+
+@pytest.mark.parametrize(
+    ("at_least", "verdict"),
+    [(1, "yes"), (9, "yes, within noise"), (11, "**no**, within noise"), (99, "**no**")],
+)
+def test_a_target_inside_the_interval_is_marked(at_least, verdict):
+    samples = found(up={JUNEAU: [8, 10, 12.5], UVLOOP: [1, 1, 1]})
+    table = report.table(report.rows(samples, [Target(workload="up", against=UVLOOP, at_least=at_least)]))
+    assert table.endswith(f"| 10 | 5.74–17.4 | ≥ {at_least} | {verdict} |")
 
 
 @pytest.mark.parametrize(
@@ -57,20 +59,20 @@ def test_a_target_judges_its_own_row_only():
 
 
 def test_a_target_against_another_metric_and_a_plain_bound():
-    samples = found(beside={JUNEAU: [8, 9, 7]}, alone={JUNEAU: [1, 1, 1]})
+    samples = found(beside={JUNEAU: [8, 10, 6.4]}, alone={JUNEAU: [1, 1, 1]})
     targets = [
         Target(workload="beside", against="alone", at_most=10),
         Target(workload="beside", at_most=5),
     ]
     ratio, bound = report.rows(samples, targets)
     assert (ratio.against, ratio.ratio, ratio.held) == ("alone", 8, True)
-    assert (bound.against, bound.ratio, bound.median, bound.held) == ("", None, 8, False)
-    assert bound.spread == (7, 9)
+    assert (bound.against, bound.ratio, bound.result, bound.held) == ("", None, 8, False)
+    assert bound.interval == pytest.approx((4.6, 13.9), abs=0.05)
 
 
 def test_a_result_without_comparison_is_a_row():
     [row] = report.rows(found(register={JUNEAU: [3]}), [])
-    assert (row.workload, row.median, row.against, row.held) == ("register", 3, "", None)
+    assert (row.workload, row.result, row.against, row.held) == ("register", 3, "", None)
 
 
 def test_a_target_for_a_peer_other_than_juneau_is_one_row():
@@ -89,7 +91,7 @@ def test_the_compiled_stack_is_shown_beside_the_target_but_not_judged():
     assert (compiled.ratio, compiled.target, compiled.held, compiled.judged) == (3, "≥ 2", True, False)
     assert rows[COMPILED, JUNEAU].ratio == 2
     assert report.table([compiled]).endswith(
-        "| up | 6 u (juneau, compiled) | kernel, uvloop | 2 u | 3 | 3..3 | ≥ 2 | (yes) |"
+        "| up | 6 u (juneau, compiled) | kernel, uvloop | 2 u | 3 | 3–3 | ≥ 2 | (yes) |"
     )
     del samples.samples["up"][JUNEAU]
     assert report.unmeasured(samples, targets), "the compiled stack's result does not judge juneau's target"
@@ -132,7 +134,7 @@ def test_the_table_is_markdown_and_marks_a_missed_target():
     table = report.table(report.rows(samples, [Target(workload="up", against=UVLOOP, at_least=3.5)]))
     head, rule, line = table.splitlines()
     assert head.count("|") == rule.count("|") == line.count("|")
-    assert line == "| up | 12,346 u | kernel, uvloop | 10,000 u | 1.23 | 1.23..1.23 | ≥ 3.5 | **no** |"
+    assert line == "| up | 12,346 u | kernel, uvloop | 10,000 u | 1.23 |  | ≥ 3.5 | **no** |"
 
 
 def test_the_document_is_json_with_every_sample(tmp_path: Path):
@@ -143,8 +145,9 @@ def test_the_document_is_json_with_every_sample(tmp_path: Path):
     assert path.name == "latest.json"
     assert document["samples"] == {"up": {JUNEAU: [2, None], UVLOOP: [1, 1]}}
     [row] = document["rows"]
-    wanted = ("workload", "against", "ratio", "target", "held", "median", "against_median", "spread", "raw")
-    assert [row[key] for key in wanted] == ["up", UVLOOP, 2, "≥ 1", True, 2, 1, [2, 2], [2, None]]
+    wanted = ("workload", "against", "ratio", "target", "held", "result", "against_result", "interval")
+    assert [row[key] for key in wanted] == ["up", UVLOOP, 2, "≥ 1", True, 2, 1, None]
+    assert report.restore(document) == samples
 
 
 def test_charts_are_written(tmp_path: Path):

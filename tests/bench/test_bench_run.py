@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -35,15 +36,15 @@ def measured(log: list[str], name: str) -> list[str]:
     return [line.split()[1] for line in log if line.startswith(f"{name} ")]
 
 
-def run_quietly(factories: dict[str, PeerFactory], workloads: list[Workload], rounds: int):
-    return run(factories, workloads, Settings(), rounds=rounds, seconds=0.1, log=lambda text: None)
+def run_quietly(factories: dict[str, PeerFactory], workloads: list[Workload], rounds: int, **options):
+    return run(factories, workloads, Settings(), rounds=rounds, seconds=0.1, log=lambda text: None, **options)
 
 
-def test_peers_are_interleaved_and_the_order_rotates():
+def test_peers_are_interleaved_and_neighbours_stay_neighbours():
     log: list[str] = []
     factories = {name: peer_named(name, log) for name in ("a", "b", "c")}
     found = run_quietly(factories, [workload("w", ("a", "b", "c"), log), workload("v", ("a",), log)], 3)
-    assert "".join(measured(log, "w")) == "abc" + "bca" + "cab"
+    assert "".join(measured(log, "w")) == "abc" + "cba" + "abc"
     assert log[:5] == ["a up", "b up", "c up", "w a", "w b"]
     assert log[-3:] == ["c down", "b down", "a down"]
     assert [len(samples) for samples in found.samples["w"].values()] == [3, 3, 3]
@@ -113,3 +114,26 @@ def test_juneau_s_memory_is_measured_before_and_after_the_run(monkeypatch: pytes
 def test_unknown_names_are_refused_with_a_list_of_the_available_ones():
     with pytest.raises(BenchError, match=r"no workload nix, tcp \(available: up; down\)"):
         chosen(["up", "tcp", "nix"], ["up", "down"], "workload")
+
+
+def test_no_round_starts_that_would_end_after_the_time_limit(monkeypatch):
+    # The start of the peer takes 10 s, and so does each measurement.
+    log = []
+    monkeypatch.setattr("bench.run.time", SimpleNamespace(monotonic=lambda: 10 * len(log)))
+    workloads = [workload("once", ("a",), log, once=True), workload("w", ("a",), log)]
+
+    results = run_quietly({"a": peer_named("a", log)}, workloads, 15, time_limit_s=55)
+
+    assert (results.rounds, results.seconds) == (3, 50)
+
+
+def test_a_peer_that_fails_to_stop_loses_no_sample():
+    @contextmanager
+    def stuck(settings):
+        yield Peer(name="a", address="", ports={})
+        raise BenchError("lab down: exit 1")
+
+    results = run_quietly({"a": stuck}, [workload("w", ("a",), [])], 2)
+
+    assert results.samples == {"w": {"a": [1, 2]}}
+    assert results.failed == ["stopping the peers: lab down: exit 1"]
