@@ -65,7 +65,10 @@ struct plane_config {
 	__u32 max_flows; /* of one VPC: in endpoint_flow_map, and in policy_flow_map */
 	__u32 host_peer; /* the ifindex of the kernel's end; 0: it is in another network namespace */
 	__u32 max_conntrack; /* the entries of the node's conntrack table that all VPCs share; 0: they are not counted */
+	__u64 limited_vpcs; /* bit vpc_id % LIMITED_VPC_BITS is set for each VPC in bandwidth_map */
 };
+
+#define LIMITED_VPC_BITS 64
 
 /* nic_map: a Pod's tenant, and the only addresses from which it may send. The key is the ifindex of the host
  * side of its veth.
@@ -735,6 +738,29 @@ struct cluster_scratch {
 	__u64 possible[CLUSTER_WORDS]; /* `matches`, and the Pass rules that may match */
 };
 
+/* bandwidth_map: token buckets. If a Pod has one, its VPC has one for the same direction. */
+enum link_direction {
+	LINK_INGRESS = 0,
+	LINK_EGRESS = 1,
+};
+
+struct bandwidth_key {
+	__u32 vpc_id;
+	__u32 ifindex; /* of a Pod; 0: the whole VPC */
+	__u32 direction; /* enum link_direction */
+};
+
+struct bandwidth_bucket {
+	__u64 bits_per_s; /* 0: no limit */
+	__u64 burst_ns; /* the bucket's size, as the time in which it fills */
+	/* BPF writes the rest, and a resync leaves it alone. */
+	__u64 full_at_ns; /* CLOCK_MONOTONIC; each packet postpones it */
+	__u64 bytes;
+	__u64 drops; /* only for a VPC: packets above its own limit */
+	__u64 pod_drops; /* and above those of its Pods */
+	__s64 unpaid_bytes; /* of TCP packets that were dropped after they had crossed the link; negative: a credit */
+};
+
 /* flow_log_mode_map: the VPCs that have a flow log. The key is the vpc_id, the value a __u32. */
 enum flow_log_mode {
 	FLOW_LOG_DENIALS = 1,
@@ -945,6 +971,8 @@ enum plane_counter {
 	DROP_GATEWAY_EXPIRED = 59,
 	FLOW_NOT_LOGGED = 62, /* above a VPC's quota in flow_log_map */
 	DROP_NO_CALLER_ADDRESS = 63, /* the Service wants one, and the client's VPC, node or Pod has none */
+	DROP_VPC_BANDWIDTH = 64,
+	DROP_POD_BANDWIDTH = 65,
 	PLANE_COUNTERS = 128, /* the size of the array */
 };
 

@@ -71,6 +71,8 @@ PINNED("hash", __be32, __u32, caller_service_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, struct caller_vpc, caller_vpc_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __be32, struct caller, caller_map, BPF_F_NO_PREALLOC);
 
+PINNED("hash", struct bandwidth_key, struct bandwidth_bucket, bandwidth_map, BPF_F_NO_PREALLOC);
+
 PINNED("hash", __u32, __u32, flow_log_mode_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct flow_log_key, struct flow_log_record, flow_log_map, BPF_F_NO_PREALLOC);
 PINNED("hash", __u32, struct flow_log_quota, flow_log_quota_map, BPF_F_NO_PREALLOC);

@@ -3,6 +3,7 @@
 #ifndef JUNEAU_POD_FORWARDING_H
 #define JUNEAU_POD_FORWARDING_H
 
+#include "bandwidth.h"
 #include "flow_log.h"
 #include "frame_actions.h"
 #include "maps.h"
@@ -84,6 +85,7 @@ GLOBAL int to_other_pod(struct __sk_buff *skb, const struct nic_value *nic, stru
 	problem = route ? route_frame(nic, ip, route, next_hop, &hop) : switch_frame(skb, nic, ip, &hop);
 	if (problem)
 		return log_and_drop(skb, nic, packet, problem);
+	barrier_ptr(&hop); /* keeps it a struct: as variables, each field would take 8 bytes of stack */
 	if (hop.ifindex != ifindex_of(skb)) { /* a Pod may always reach itself */
 		demote_unrelated_error(barrier_ptr(packet), barrier_ptr(ip));
 		if ((!route && (problem = check_mac_binding(sender, ifindex_of(skb), nic, ip, packet))) ||
@@ -91,6 +93,8 @@ GLOBAL int to_other_pod(struct __sk_buff *skb, const struct nic_value *nic, stru
 		    (!hop.node && (problem = check_policy(isolation_of(hop.ifindex), hop.ifindex, packet, INGRESS))))
 			return drop(problem);
 	}
+	if (hop.node && (problem = police(skb, nic->vpc_id, ifindex_of(skb), LINK_EGRESS)))
+		return drop(problem);
 	return to_neighbour(skb, hop.subnet_id, hop.ifindex, hop.node, hop.counter);
 }
 

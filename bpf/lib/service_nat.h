@@ -11,6 +11,7 @@
 #ifndef JUNEAU_SERVICE_NAT_H
 #define JUNEAU_SERVICE_NAT_H
 
+#include "bandwidth.h"
 #include "callers.h"
 #include "conntrack.h"
 #include "flow_log.h"
@@ -208,9 +209,12 @@ GLOBAL int to_backend(struct __sk_buff *skb, const struct packet *packet, const 
 	struct iphdr *ip = ip_of(skb);
 	struct endpoint_stats *stats;
 	struct translation to;
+	int problem;
 
 	if (!packet || !key || !flow || !config || !ip)
 		return drop(DROP_MALFORMED);
+	if ((problem = police_flow(skb, config, key->ifindex, flow, 0)))
+		return drop(problem);
 
 	log_egress(skb, packet, flow);
 	if (is_caller_address(flow->nat_ip) && !flow->backend_node)
@@ -374,11 +378,14 @@ GLOBAL int reverse_nat(struct __sk_buff *skb, const struct packet *packet, const
 	struct iphdr *ip = ip_of(skb);
 	struct endpoint_stats *stats;
 	struct translation to;
+	int problem;
 
 	if (!packet || !key || !flow || !config || !ip)
 		return drop(DROP_MALFORMED);
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
+	if ((problem = police_flow(skb, config, key->ifindex, flow, 1)))
+		return drop(problem);
 
 	if (!packet->error)
 		track_reply(flow, skb, packet);

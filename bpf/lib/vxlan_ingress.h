@@ -5,6 +5,7 @@
 #ifndef JUNEAU_VXLAN_INGRESS_H
 #define JUNEAU_VXLAN_INGRESS_H
 
+#include "bandwidth.h"
 #include "service_nat.h"
 #include "frame_actions.h"
 #include "maps.h"
@@ -39,6 +40,8 @@ static __always_inline int from_node(struct __sk_buff *skb, const struct vxlan_k
 		return drop(DROP_UNKNOWN_MAC);
 	demote_unrelated_error(packet, ip);
 	denied = check_policy(isolation_of(port->ifindex), port->ifindex, packet, INGRESS);
+	if (!denied)
+		denied = police(skb, subnet->vpc_id, port->ifindex, LINK_INGRESS);
 	return denied ? drop(denied) : to_pod(skb, port->ifindex, PASS_FROM_NODE);
 }
 

@@ -22,7 +22,7 @@ SERIES: Final = ("6.1", "6.12", "6.18", "newest")
 
 # The kernel's limits are 1,000,000, 64, 512 and 8.
 MAX_INSTRUCTIONS: Final = 100_000
-MAX_MAPS: Final = 56
+MAX_MAPS: Final = 58
 MAX_STACK_BYTES: Final = 448
 MAX_FRAMES: Final = 7
 

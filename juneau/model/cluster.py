@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
 
 from juneau.deprecated import adapters
 from juneau.deprecated.members import Old, old_calls
+from juneau.model.bandwidth import UNLIMITED, Bandwidth
 from juneau.model.cidr_set import AddressRanges
 from juneau.model.domain_patterns import CLUSTER_DOMAIN as CLUSTER_DOMAIN
 from juneau.model.ids import Mac, Protocol, TenantId
@@ -74,6 +75,8 @@ class Vpc:
     """
     original_uid: str = ""
     """The uid that the VPC had before it was first restored from a backup, or "" if it never was."""
+    bandwidth: Bandwidth = UNLIMITED
+    """The limits on the VPC's traffic across each node's link."""
 
     @property
     def storage_key(self) -> str:

@@ -48,7 +48,7 @@ def test_the_plugin_wraps_the_cluster_networks_configuration(node: CniSettings):
     (plugin,) = found.pop("plugins")
     assert found | {"plugins": [BRIDGE]} == CLUSTER
     assert plugin.pop("capabilities") == dict.fromkeys(
-        ("bandwidth", "io.kubernetes.cri.pod-annotations", "ipRanges", "portMappings"), True
+        ("io.kubernetes.cri.pod-annotations", "ipRanges", "portMappings"), True
     )
     assert plugin == {
         "type": PROGRAM,

@@ -127,12 +127,6 @@ CASES = {
         "the kubelet cannot call addresses of Vpc blue",
         pod("p", "a", spec=PROBE % "127.0.0.1"),
     ),
-    "bandwidth": (
-        BLUE,
-        pod("p", "a").replace("annotations: {", "annotations: {kubernetes.io/egress-bandwidth: 1M, "),
-        "stops the Pod",
-        pod("p", "a"),
-    ),
 }
 
 

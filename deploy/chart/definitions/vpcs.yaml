@@ -189,6 +189,22 @@ spec:
                 - Denials
                 - DenialsAndEgress
                 type: string
+              bandwidth:
+                description: 'Limits on the Vpc''s traffic across the link of each node. Packets above them are
+                  dropped. Probes, virtual services and traffic between the node''s Pods of Vpcs are exempt. Default:
+                  no limit.'
+                properties:
+                  ingress:
+                    description: The bits per second that the Vpc may receive, as a quantity from 1k to 1P, such
+                      as 100M.
+                    maxLength: 64
+                    type: string
+                  egress:
+                    description: The bits per second that the Vpc may send, as a quantity from 1k to 1P, such as
+                      100M.
+                    maxLength: 64
+                    type: string
+                type: object
             type: object
           status:
             description: The observed state, written by the controller.

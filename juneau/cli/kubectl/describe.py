@@ -8,6 +8,7 @@ from typing import Final
 from juneau.base.interruptible_work import finish
 from juneau.cli.kubectl import (
     api_server_backends,
+    bandwidth_report,
     object_checks,
     pod_checks,
     pod_denial_events,
@@ -69,6 +70,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
     match resource:
         case Pod():
             yield _pod(cluster, resource)
+            yield bandwidth_report.of_pod(resource)
             yield of_pod(cluster, resource)
             yield pod_denial_events.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
@@ -86,6 +88,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield _subnet(cluster, resource)
         case Vpc():
             yield _vpc(cluster, resource)
+            yield bandwidth_report.of_vpc(cluster, resource)
         case _:
             header, row = rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)

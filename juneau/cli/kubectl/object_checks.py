@@ -11,6 +11,7 @@ from ipaddress import IPv4Address
 from typing import Any, Final
 
 from juneau.cli.kubectl import (
+    bandwidth_report,
     condition_findings,
     legacy_reason_codes,
     pod_checks,
@@ -44,12 +45,16 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
     match resource:
         case Pod():
             yield from pod_checks.check(cluster, resource)
+            yield from bandwidth_report.check_pod(resource)
         case Service():
             yield from service_checks.check(cluster, resource)
         case res.Node():
             yield from system_pod_checks.daemon(cluster, resource.name)
             yield from system_pod_checks.stopped_rollout(cluster, resource.name)
             yield from virtual_service_checks.on_node(cluster, resource.name)
+        case res.Vpc():
+            yield from condition_findings.not_ready(cluster, resource)
+            yield from bandwidth_report.check_vpc(cluster, resource)
         case res.Subnet():
             yield from condition_findings.not_ready(cluster, resource)
             yield from virtual_service_checks.settings(resource)

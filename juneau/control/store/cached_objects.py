@@ -18,6 +18,7 @@ from pydantic import BaseModel
 from juneau.control.api.manifest.exported_object_cleanup import LAST_APPLIED
 from juneau.control.api.resources import ANNOTATION
 from juneau.model import probe_ports
+from juneau.model.bandwidth import POD_ANNOTATIONS
 
 Json: TypeAlias = dict[str, Any]
 TrimPod: TypeAlias = Callable[[Json], Json]
@@ -45,7 +46,7 @@ def for_controller(pod: Json) -> Json:
 def for_node(pod: Json) -> Json:
     """Return the fields of a Pod that a node reads. The daemon also reads the conditions of its own Pod."""
     spec_fields = (*_SPEC, "hostname", "subdomain", "serviceAccountName")
-    trimmed = _trimmed(pod, spec_fields, (*_PORTS, *_HANDLERS), _is_ours)
+    trimmed = _trimmed(pod, spec_fields, (*_PORTS, *_HANDLERS), _is_read_by_node)
     trimmed["status"]["conditions"] = (pod.get("status") or {}).get("conditions") or []
     return trimmed
 
@@ -94,6 +95,10 @@ def _only(fields: Json, names: Iterable[str]) -> Json:
 
 def _is_ours(annotation: str) -> bool:
     return annotation.startswith(ANNOTATION)
+
+
+def _is_read_by_node(annotation: str) -> bool:
+    return _is_ours(annotation) or annotation in POD_ANNOTATIONS.values()
 
 
 def share_parts(model: BaseModel) -> None:

@@ -20,10 +20,7 @@ TRY_AGAIN: Final = 11
 
 _OLD_VERSIONS: Final = ("", "0.1.0", "0.2.0")
 """The versions of the CNI specification that are refused, because their results have another form."""
-_UNSUPPORTED: Final = {
-    "portMappings": "a container's hostPort",
-    "bandwidth": "the annotations kubernetes.io/ingress-bandwidth and egress-bandwidth",
-}
+_UNSUPPORTED: Final = {"portMappings": "a container's hostPort"}
 
 
 class CniError(Exception):
@@ -83,7 +80,7 @@ class Request:
 
     def check(self) -> None:
         """Raise CniError if the request asks for what a Pod of a VPC cannot have: a CNI version before 0.3.0,
-        an interface other than `eth0`, a hostPort or a bandwidth limit.
+        an interface other than `eth0`, or a hostPort.
         """
         if self.version in _OLD_VERSIONS:
             text = f"cniVersion {self.version or 'missing'}: Pods of a VPC need at least 0.3.0"

@@ -27,7 +27,7 @@ _POLL_S: Final = 2.0
 """How often to check the cluster network's CNI configuration for changes."""
 _MARGIN_S: Final = 10
 """The seconds that the plugin waits for the daemon's response in addition to `CniSettings.timeout_s`."""
-_CAPABILITIES: Final = ("io.kubernetes.cri.pod-annotations", "portMappings", "bandwidth")
+_CAPABILITIES: Final = ("io.kubernetes.cri.pod-annotations", "portMappings")
 """The capabilities that tell the plugin whether a Pod is in a VPC, and whether it requests what VPCs lack."""
 
 

@@ -18,6 +18,7 @@ from juneau.control.http_connection_limits import RUNNER_OPTIONS, QuotaListener
 from juneau.control.store.root_only_listener import listen
 from juneau.model.ids import protocol_name
 from juneau.node.base import python_gc_tuning
+from juneau.node.features.bandwidth_limits import BandwidthLimits
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials, metrics, service_and_failure_stats, vpc_endpoint_traffic
 from juneau.node.observe.capture import Captures
@@ -116,6 +117,7 @@ class ControlSocket:
             "progress": self._progress,
             "applied": self._applied,
             "drops": self.drops,
+            "bandwidth": lambda: self._node.feature(BandwidthLimits).usage(),
             "denials": lambda: denials.rows(self._node),
             "flows": self.flows,
             "trace": self._trace,

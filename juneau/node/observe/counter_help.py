@@ -74,6 +74,8 @@ bpf.no_source_port     drop: this node has no SNAT port left for the backend
 bpf.no_caller_address  drop: a Service uses caller addresses, and the client's VPC, node or Pod has none
 bpf.too_many_flows     drop: a new connection of a VPC at its flow quota, which includes just closed flows
 bpf.conntrack_quota    drop: a new connection of a VPC that is at its quota of the node's conntrack table
+bpf.vpc_bandwidth      drop: traffic across the node's link above the spec.bandwidth of its Vpc
+bpf.pod_bandwidth      drop: traffic across the node's link above a bandwidth annotation of its Pod
 bpf.no_backend_link    drop: the backend of an endpoint is not connected (yet)
 bpf.too_big_of_client  drop: a client's ICMP fragmentation needed, which would lower the MTU for others too
 bpf.no_way_back        drop: the other VPC has no return route to the sender

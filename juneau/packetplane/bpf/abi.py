@@ -16,6 +16,7 @@ from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
+from juneau.packetplane.bpf import abi_bandwidth as bandwidth
 from juneau.packetplane.bpf import abi_callers as callers
 from juneau.packetplane.bpf import abi_cluster_policy as cluster
 from juneau.packetplane.bpf import abi_dns as dns
@@ -143,6 +144,8 @@ class PlaneCounter(IntEnum):
     DROP_GATEWAY_EXPIRED = 59
     FLOW_NOT_LOGGED = 62
     DROP_NO_CALLER_ADDRESS = 63
+    DROP_VPC_BANDWIDTH = 64
+    DROP_POD_BANDWIDTH = 65
 
     @property
     def is_drop(self) -> bool:
@@ -161,7 +164,7 @@ COUNTER_SLOTS: Final = 128
 
 _U32: Final = Struct("=I")
 _U64: Final = Struct("=Q")
-_PLANE_CONFIG: Final = Struct("=II6sHIIII")
+_PLANE_CONFIG: Final = Struct("=II6sHIIIIQ")
 _NIC_VALUE: Final = Struct("=II4s6sH")
 _SUBNET_VALUE: Final = Struct("=II4s4s6s2x")
 _ARP_KEY: Final = Struct("=I4s")
@@ -202,6 +205,7 @@ class PlaneConfig(NamedTuple):
     max_flows: int = 0
     host_peer: int = 0
     max_conntrack: int = 0
+    limited_vpcs: int = 0
 
     def pack(self) -> bytes:
         return _PLANE_CONFIG.pack(*self)
@@ -800,6 +804,9 @@ CALLER_SERVICE_MAP: Final = MapSpec("caller_service_map", _U32.size, _U32.size, 
 CALLER_VPC_MAP: Final = MapSpec("caller_vpc_map", _U32.size, callers.VPC.size, SUBNET_MAP.max_entries)
 CALLER_MAP: Final = MapSpec("caller_map", _U32.size, callers.CALLER.size, 2 * NIC_MAP.max_entries)
 
+BANDWIDTH_MAP: Final = MapSpec("bandwidth_map", bandwidth.KEY.size, bandwidth.BUCKET.size, 65_536)
+"""The token buckets. The node declares only the beginning of each value, `bandwidth.LIMIT`."""
+
 FLOW_LOG_MODE_MAP: Final = MapSpec("flow_log_mode_map", _U32.size, _U32.size, SUBNET_MAP.max_entries)
 FLOW_LOG_MAP: Final = MapSpec("flow_log_map", flow_log.KEY.size, flow_log.RECORD.size, 65_536)
 FLOW_LOG_QUOTA_MAP: Final = MapSpec(
@@ -854,6 +861,7 @@ RECONCILED: Final = (
     *_CLUSTER_TABLES,
     CLUSTER_POLICY_MAP,
     POLICY_NIC_MAP,
+    BANDWIDTH_MAP,
     FLOW_LOG_MODE_MAP,
     SUBNET_MAP,
     GATEWAY_STATS_MAP,
@@ -968,6 +976,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "load_key": (LOAD_KEY, ("account", "table")),
     "scratch": (_SCRATCH, tuple(_SCRATCH_FIELDS)),
     "stamp": (_STAMP, Stamp._fields),
+    **bandwidth.STRUCTS,
     **callers.STRUCTS,
     **flow_log.STRUCTS,
     **cluster.STRUCTS,

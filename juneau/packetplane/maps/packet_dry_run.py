@@ -31,7 +31,7 @@ _CHOSEN: Final = (abi.SERVICE_MAP, abi.SLOT_MAP)
 The dry-run program has private copies of them. It is run once for each backend, with that backend as the
 Service's only one.
 """
-_PRIVATE_MAPS: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *abi.DNS_CACHE, *_CHOSEN}
+_PRIVATE_MAPS: Final = {*abi.WRITTEN_BY_BPF, *abi.PER_CPU, *abi.DNS_CACHE, *_CHOSEN, abi.BANDWIDTH_MAP}
 _PRIVATE_ENTRIES: Final = 256
 _OUTCOMES: Final = {abi.u32(n): n for n in PlaneCounter if n.is_drop or n.name.startswith("PASS_")}
 """The counters that say what became of a frame, by their packed keys. Each frame increases exactly one."""

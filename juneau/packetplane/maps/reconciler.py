@@ -24,7 +24,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from juneau.packetplane.bpf import abi
+from juneau.packetplane.bpf import abi, abi_bandwidth
 from juneau.packetplane.bpf.maps import BpfMap, cut
 from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.maps.entry_ownership import BATCH, EntryKey, MapClaims, MapFull, place_of
@@ -276,6 +276,8 @@ class Reconciler:
 
     def _read(self, spec: abi.MapSpec) -> dict[bytes, bytes]:
         opened = self.opened[spec]
+        if spec == abi.BANDWIDTH_MAP:
+            return {key: _limit_of(bucket) for key, bucket in opened.items().items()}
         return dict.fromkeys(opened.keys(), COUNTERS) if spec in abi.PER_CPU else opened.items()
 
     def _verify(self, spec: abi.MapSpec) -> Iterator[None]:
@@ -288,7 +290,7 @@ class Reconciler:
             read = cut(keys, spec.key_size)
             found = list(map(claims.get, read))
             wanted = b"".join(held[-1][0] for held in found if held)
-            if None in found or (spec not in abi.PER_CPU and wanted != values):
+            if None in found or wanted != _declared_parts(spec, values):
                 return
             seen.update(read)
             yield
@@ -315,6 +317,8 @@ class Reconciler:
             self._written[name].add(key)
         if value is None:
             self._delete(spec, key)
+        elif spec == abi.BANDWIDTH_MAP:
+            self._set(spec, key, abi_bandwidth.with_limit(self.opened[spec].get(key), value))
         else:
             self._set(spec, key, self.opened[spec].zero() if value == COUNTERS else value)
         self._unwritten.remove(place)
@@ -349,3 +353,14 @@ class Reconciler:
             self._nearly_full.add(spec)
             hint = "docs/reference/quotas.md says what fills it"
             log.warning("%s needs %d of its %d entries (%s)", spec.name, needed, capacity, hint)
+
+
+def _declared_parts(spec: abi.MapSpec, values: memoryview) -> bytes | memoryview:
+    """Return an array of a map's values without the parts that BPF writes."""
+    if spec == abi.BANDWIDTH_MAP:
+        return b"".join(map(_limit_of, cut(values, spec.value_size)))
+    return COUNTERS if spec in abi.PER_CPU else values
+
+
+def _limit_of(bucket: bytes) -> bytes:
+    return bucket[: abi_bandwidth.LIMIT.size]

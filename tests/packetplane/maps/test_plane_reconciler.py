@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.packetplane import PlaneError
-from juneau.packetplane.bpf import abi
+from juneau.packetplane.bpf import abi, abi_bandwidth
 from juneau.packetplane.maps.map_entries import COUNTERS, MapEntry
 
 
@@ -100,3 +100,18 @@ def test_whether_a_resync_deletes_or_writes_first(maps, spec, capacity, old_is_t
     opened.set = lambda *entry: (seen.append(b"old" in opened.held), write(*entry))
     reconciler.resync([("a", [MapEntry(spec, b"new", b"1")])])
     assert (seen, list(opened.held)) == ([old_is_there], [b"new"])
+
+
+@pytest.mark.parametrize("bits_per_s", [1_000, 7])
+def test_many_buckets_are_verified_by_their_limits_alone(maps, bits_per_s):
+    reconciler = new_plane(maps).maps
+    keys = [abi_bandwidth.KEY.pack(vpc_id, 0, 0) for vpc_id in range(3_000)]
+    entries = [MapEntry(abi.BANDWIDTH_MAP, key, abi_bandwidth.LIMIT.pack(1_000, 1)) for key in keys]
+    reconciler.replace("a", entries)
+    buckets = maps["bandwidth_map"]
+    buckets.held[keys[0]] = abi_bandwidth.Bucket(bits_per_s, 1, drops=5).pack()
+
+    list(reconciler.verifying())
+    reconciler.resync([("a", entries)])
+    assert buckets.held[keys[0]] == abi_bandwidth.Bucket(1_000, 1, drops=5).pack()
+    assert buckets.dumps == (bits_per_s != 1_000)

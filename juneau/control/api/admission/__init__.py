@@ -21,7 +21,7 @@ from itertools import tee
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.control.api.admission import isolation_warnings, size_limits, tenancy, vpc_storage_keys
+from juneau.control.api.admission import bandwidth, isolation_warnings, size_limits, tenancy, vpc_storage_keys
 from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
 from juneau.control.api.admission.network_policy_limits import network_policy
@@ -125,6 +125,8 @@ class Admission:
             return mutate_service(objects, new, old, self._installation.tenancy)
         if isinstance(new, Vpc) and isinstance(old, Vpc):
             new = vpc_storage_keys.with_key_kept(new, old)
+        if isinstance(new, Vpc):
+            new = bandwidth.with_record(new, old)
         new = without_earlier_owner(objects, new, old)
         if type(new) not in PROTECTED or FINALIZER in new.metadata.finalizers or (old and old.is_deleted):
             return new

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from ipaddress import AddressValueError, IPv4Address
 
 from juneau.control.api import generated_names
-from juneau.control.api.admission import tenancy
+from juneau.control.api.admission import bandwidth, tenancy
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
@@ -34,6 +34,7 @@ _UNSUPPORTED = {
 
 
 def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation) -> Iterator[Refusal]:
+    yield from bandwidth.refusals(new, old)
     if old is not None:
         yield from _changed_annotations(new, old)
         return

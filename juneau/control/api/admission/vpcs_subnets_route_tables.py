@@ -7,6 +7,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api.admission import (
+    bandwidth,
     caller_addresses,
     cidr_overlaps,
     cluster_cidrs,
@@ -70,6 +71,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
             yield from _endpoints(objects, new, cidrs)
     if new.name == DEFAULT_VPC and new.spec.flow_log not in (None, "None"):
         yield Refusal("spec.flowLog: juneau does not see the traffic of the cluster network", "leave it out")
+    yield from bandwidth.refusals(new, old)
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
     yield from node_port_and_ingress.of_vpc(new)
     yield from caller_addresses.of_vpc(new)

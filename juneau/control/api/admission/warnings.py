@@ -8,6 +8,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api.admission import (
+    bandwidth,
     caller_addresses,
     cluster_cidrs,
     copied_pod_warnings,
@@ -43,7 +44,6 @@ from juneau.control.api.resources import (
 from juneau.control.api.resources.core import REVOKED
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
-_BANDWIDTH: Final = ("kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth")
 _LISTED: Final = 3
 
 
@@ -59,6 +59,7 @@ def find(
     if isinstance(made, NATGateway | Vpc | Subnet):
         yield from nat_gateways.differing_lists(objects, made)
     if isinstance(made, Vpc):
+        yield from bandwidth.not_enforced(objects, made)
         yield from link_local_pools.warnings(made, old)
         yield from caller_addresses.vpc_warnings(objects, made, old)
     if isinstance(given, Vpc) and isinstance(old, Vpc):
@@ -123,10 +124,6 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
     subnet = subnet_of(objects, made)
     if subnet is None:
         return
-    for key in _BANDWIDTH:
-        if key in made.metadata.annotations:
-            cause = f"annotation {key} is not supported in {subnet}, and stops the Pod from starting"
-            yield Refusal(cause, "leave it out")
     servers = set(made.spec.dns_config.nameservers)
     domains = set(made.spec.dns_config.searches)
     lost = [s for s in given.spec.dns_config.nameservers if s not in servers]

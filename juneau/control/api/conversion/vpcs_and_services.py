@@ -6,6 +6,7 @@ from ipaddress import IPv4Address
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion import storage_keys
+from juneau.control.api.conversion.bandwidth_limits import bandwidth_of
 from juneau.model.cluster import DEFAULT_VPC, Service, ServicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.model.policy import is_carried
@@ -30,6 +31,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         caller_addresses=spec.caller_addresses and vpc.name != DEFAULT_VPC,
         caller_range=next(iter(vpc.status.caller_ranges), None),
         original_uid="" if storage_key == vpc.metadata.uid else storage_key,
+        bandwidth=bandwidth_of(vpc),
     )
 
 

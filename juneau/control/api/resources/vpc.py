@@ -99,6 +99,13 @@ class EndpointPool(StrictModel):
     """IPv4 CIDRs outside all Subnets of the Vpc."""
 
 
+class VpcBandwidth(StrictModel):
+    ingress: Annotated[str, Field(max_length=64)] | None = None
+    """The bits per second that the Vpc may receive, as a quantity from 1k to 1P, such as 100M."""
+    egress: Annotated[str, Field(max_length=64)] | None = None
+    """The bits per second that the Vpc may send, as a quantity from 1k to 1P, such as 100M."""
+
+
 class VpcSpec(StrictModel):
     service: VpcService | None = None
     """How Pods use Kubernetes Services. Without it, they reach none except through VpcEndpoints."""
@@ -117,6 +124,9 @@ class VpcSpec(StrictModel):
     flow_log: FlowLogMode | None = None
     """What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default), denied traffic, or
     also the egress through NATGateways and the HTTP proxy, and to Services with caller addresses."""
+    bandwidth: VpcBandwidth | None = None
+    """Limits on the Vpc's traffic across the link of each node. Packets above them are dropped. Probes,
+    virtual services and traffic between the node's Pods of Vpcs are exempt. Default: no limit."""
 
     @property
     def nat_source_subnet(self) -> str:

@@ -1,0 +1,168 @@
+// SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
+/* Bandwidth limits of VPCs and Pods: a policer for the packets that cross the node's link (decision 0101).
+ *
+ * Those are the packets of the overlay, and those that a flow exchanges with the node's kernel. Police a packet after
+ * NetworkPolicy has allowed it, so that a denied sender cannot use up the receiver's limit.
+ */
+#ifndef JUNEAU_BANDWIDTH_H
+#define JUNEAU_BANDWIDTH_H
+
+#include "frame_actions.h"
+#include "maps.h"
+
+#define NO_POD 0 /* in place of an ifindex */
+#define UDP_HEADER_BYTES 8
+#define TCP_DATA_OFFSET_AT 12
+#define MAX_UNPAID_BYTES 262144
+
+static __always_inline __u8 byte_at(struct __sk_buff *skb, __u32 offset)
+{
+	__u8 byte = 0;
+
+	bpf_skb_load_bytes(skb, offset, &byte, 1);
+	return byte;
+}
+
+static __always_inline int carries_tcp(struct __sk_buff *skb)
+{
+	return byte_at(skb, ETH_HLEN + offsetof(struct iphdr, protocol)) == IPPROTO_TCP;
+}
+
+/* Return the bytes of all frames that the packet becomes. With small segments, their headers outweigh a GSO packet. */
+static __always_inline __u64 bytes_after_segmentation(struct __sk_buff *skb)
+{
+	__u32 segment = skb->gso_size;
+	__u32 headers = ETH_HLEN;
+
+	if (!segment)
+		return skb->len;
+
+	headers += (byte_at(skb, ETH_HLEN) & 0xf) * 4;
+	headers += carries_tcp(skb) ? (byte_at(skb, headers + TCP_DATA_OFFSET_AT) >> 4) * 4 : UDP_HEADER_BYTES;
+	if (skb->len <= headers)
+		return skb->len;
+
+	/* gso_segs may be 0 if the packet comes from a packet socket. */
+	return skb->len + (__u64)((skb->len - headers - 1) / segment) * headers;
+}
+
+/* The packet's size does not matter: it may overdraw the bucket. Otherwise small packets would starve large ones. */
+static __always_inline int is_bucket_empty(const struct bandwidth_bucket *bucket, __u64 now)
+{
+	return bucket->bits_per_s && bucket->full_at_ns > now + bucket->burst_ns;
+}
+
+static __always_inline void take_tokens(struct bandwidth_bucket *bucket, __u64 bytes, __u64 now)
+{
+	if (!bucket->bits_per_s)
+		return;
+
+	/* This may undo another CPU's addition, but only while the bucket is full. */
+	if (bucket->full_at_ns < now)
+		bucket->full_at_ns = now;
+	__sync_fetch_and_add(&bucket->full_at_ns, bytes * 8 * SECOND / bucket->bits_per_s);
+	__sync_fetch_and_add(&bucket->bytes, bytes);
+}
+
+/* A dropped ingress packet has used the link too, and many TCP connections together can lose half of what they send.
+ * So later packets pay for it, and the senders slow down further. Other protocols may not, and would only lose more.
+ */
+static __always_inline void note_ingress_drop(struct __sk_buff *skb, struct bandwidth_bucket *vpc)
+{
+	if (vpc->unpaid_bytes < MAX_UNPAID_BYTES && carries_tcp(skb))
+		__sync_fetch_and_add(&vpc->unpaid_bytes, skb->len);
+}
+
+/* Return what a packet of `bytes` pays for dropped ones. Half its size is forgiven, because a single BBR connection loses
+ * that much. It pays at most its own size, so that half of the rate always passes.
+ */
+static __always_inline __u64 take_unpaid_bytes(struct bandwidth_bucket *vpc, __s64 bytes)
+{
+	__s64 forgiven = bytes >> 1;
+	__s64 paid = vpc->unpaid_bytes - forgiven;
+
+	/* Drops come in bursts, so what is forgiven between them is saved up, to a limit. */
+	if (paid < -MAX_UNPAID_BYTES)
+		return 0;
+	if (paid < 0)
+		paid = 0;
+	if (paid > bytes)
+		paid = bytes;
+	__sync_fetch_and_add(&vpc->unpaid_bytes, -(forgiven + paid));
+	return paid;
+}
+
+/* Charge a packet to a VPC, and to its Pod at `ifindex`. Returns 0, or the drop reason. */
+GLOBAL int charge_bandwidth(struct __sk_buff *skb, __u32 vpc_id, __u32 ifindex, __u32 direction)
+{
+	struct bandwidth_key key = {.vpc_id = vpc_id, .ifindex = NO_POD, .direction = direction};
+	struct bandwidth_bucket *vpc = bandwidth_map.lookup(&key);
+	struct bandwidth_bucket *pod = 0;
+	__u64 now, bytes;
+
+	if (!vpc)
+		return 0;
+	key.ifindex = ifindex;
+	if (ifindex != NO_POD)
+		pod = bandwidth_map.lookup(&key);
+
+	/* Check both first: a packet that one limit drops must not use up the other. */
+	now = bpf_ktime_get_ns();
+	if (pod && is_bucket_empty(pod, now)) {
+		__sync_fetch_and_add(&vpc->pod_drops, packets_in(skb));
+		return DROP_POD_BANDWIDTH;
+	}
+	if (is_bucket_empty(vpc, now)) {
+		__sync_fetch_and_add(&vpc->drops, packets_in(skb));
+		if (direction == LINK_INGRESS)
+			note_ingress_drop(skb, vpc);
+		return DROP_VPC_BANDWIDTH;
+	}
+
+	bytes = bytes_after_segmentation(skb);
+	take_tokens(vpc, bytes + take_unpaid_bytes(vpc, bytes), now);
+	if (pod)
+		take_tokens(pod, bytes, now);
+	return 0;
+}
+
+static __always_inline int may_be_limited(const struct plane_config *config, __u32 vpc_id)
+{
+	return config->limited_vpcs >> (vpc_id % LIMITED_VPC_BITS) & 1;
+}
+
+/* As `charge_bandwidth`, but most VPCs without a limit pay for no call and no hash lookup. */
+static __always_inline int police(struct __sk_buff *skb, __u32 vpc_id, __u32 ifindex, enum link_direction direction)
+{
+	struct plane_config *config = get_config();
+
+	return config && may_be_limited(config, vpc_id) ? charge_bandwidth(skb, vpc_id, ifindex, direction) : 0;
+}
+
+/* Police a packet of a flow, whose client has the interface `client`. Returns 0, or the drop reason. */
+static __always_inline int police_flow(struct __sk_buff *skb, const struct plane_config *config, __u32 client,
+				       const struct endpoint_flow *flow, int is_reply)
+{
+	int problem;
+
+	/* The client is a Pod of this node. */
+	if (flow->vpc_id != JUNEAU_DEFAULT_VPC) {
+		if (!may_be_limited(config, flow->vpc_id))
+			return 0;
+		if (!flow->backend_node && flow->backend_vpc_id != JUNEAU_DEFAULT_VPC)
+			return 0;
+		return charge_bandwidth(skb, flow->vpc_id, client, is_reply ? LINK_INGRESS : LINK_EGRESS);
+	}
+
+	/* The client is outside of all VPCs, as at a node port, so the backend's VPC is charged. */
+	if (!may_be_limited(config, flow->backend_vpc_id))
+		return 0;
+	if (!flow->backend_node)
+		return charge_bandwidth(skb, flow->backend_vpc_id, flow->backend_ifindex, is_reply ? LINK_EGRESS : LINK_INGRESS);
+
+	/* This node only forwards the packet, which crosses its link twice. */
+	problem = charge_bandwidth(skb, flow->backend_vpc_id, NO_POD, LINK_INGRESS);
+	return problem ? problem : charge_bandwidth(skb, flow->backend_vpc_id, NO_POD, LINK_EGRESS);
+}
+
+#endif

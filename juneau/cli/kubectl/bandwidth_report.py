@@ -1,0 +1,65 @@
+"""What `kubectl juneau describe` and `audit` say about bandwidth limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
+from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
+from juneau.control.api.admission import bandwidth
+from juneau.control.api.conversion.bandwidth_limits import HINT, invalid_limits, summary
+from juneau.control.api.graph.node_proofs import DAEMON
+from juneau.control.api.resources import Pod, Vpc
+from juneau.model.cluster import DEFAULT_SUBNET
+
+_MAX_NODES: Final = 32
+"""Asking a node takes a `kubectl exec`."""
+_METRIC: Final = "the metric juneau_bandwidth_drops_total"
+
+
+def of_pod(pod: Pod) -> Iterator[Fact]:
+    if pod.subnet != DEFAULT_SUBNET and summary(pod):
+        yield "bandwidth", f"{summary(pod)}, within the limit of its Vpc"
+
+
+def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
+    """Yield a Vpc's limits, and its drops on each node. Drops are no problem: TCP finds its rate by them."""
+    if not summary(vpc):
+        return
+    yield "bandwidth", f"{summary(vpc)}, on each node"
+
+    nodes = sorted({pod.spec.node_name for pod in cluster.own_pods(DAEMON) if pod.is_ready})
+    answers = for_each(nodes[:_MAX_NODES], lambda node: cluster.ask(node, "bandwidth"))
+    errors = {}
+    for node, rows in answers.items():
+        if isinstance(rows, ClusterError):
+            errors[node] = rows
+            continue
+        for row in rows:
+            if row["vpc"] == vpc.name and (row["drops"] or row["pod_drops"]):
+                counts = f"{row['drops']} packets above this limit, {row['pod_drops']} above those of Pods"
+                yield "dropped", f"{row['direction']} on {node}: {counts}"
+
+    if errors:
+        node, error = next(iter(errors.items()))
+        label = UNSEEN if isinstance(error, Forbidden) else "note"
+        yield label, f"the drops of {len(errors)} of {len(nodes)} nodes are missing; {node}: {error}"
+    if len(nodes) > _MAX_NODES:
+        yield "note", f"only {_MAX_NODES} of {len(nodes)} nodes were asked for drops: see {_METRIC}"
+
+
+def check_pod(pod: Pod) -> Iterator[Finding]:
+    if pod.subnet != DEFAULT_SUBNET and not pod.has_ended:
+        for cause in invalid_limits(pod):
+            yield Finding(f"{pod}: {cause}, so it is ignored", HINT)
+
+
+def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:
+    for cause in invalid_limits(vpc):
+        yield Finding(f"{vpc}: {cause}, so the lowest one applies", HINT)
+
+    if summary(vpc):
+        cluster.all(Pod, SYSTEM)  # loads the daemons' Pods
+    for warning in bandwidth.not_enforced(cluster.objects, vpc):
+        yield Finding(f"{vpc}: {warning.cause}", warning.hint)

@@ -1,0 +1,64 @@
+"""Admission of bandwidth limits, and the reasons why a Vpc's limit may not be in effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.conversion.bandwidth_limits import HINT, invalid_limits, summary, written_limits
+from juneau.control.api.graph.node_proofs import earlier_daemons
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import GROUP, Pod, Resource, Vpc
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
+
+RECORD: Final = f"bandwidth.{GROUP}/limits"
+"""An annotation with a copy of `spec.bandwidth`. The CRD of 0.6.0 prunes the field, but not this. It lacks
+juneau's usual prefix, under which that release refuses unknown names.
+"""
+
+
+def refusals(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
+    limits = written_limits(new)
+    if not limits or (old is not None and limits == written_limits(old)):
+        return
+    if isinstance(new, Pod) and new.subnet == DEFAULT_SUBNET:  # the cluster's CNI plugin reads these
+        return
+
+    if isinstance(new, Vpc) and new.name == DEFAULT_VPC:
+        yield Refusal(
+            "spec.bandwidth: juneau does not see the traffic of the cluster network", "leave it out"
+        )
+    for cause in invalid_limits(new):
+        yield Refusal(cause, HINT)
+
+
+def with_record(new: Vpc, old: Resource | None) -> Vpc:
+    """Return the Vpc with its limits in RECORD, if they change or the update would remove RECORD.
+
+    Other updates stay as they are, because juneau's controller may not write this annotation.
+    """
+    limits = summary(new)
+    before = summary(old) if isinstance(old, Vpc) else ""
+    had_record = old is not None and RECORD in old.metadata.annotations
+    if limits == before and not (limits and had_record and RECORD not in new.metadata.annotations):
+        return new
+    return new.with_metadata(annotations=new.metadata.annotations | {RECORD: limits})
+
+
+def not_enforced(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
+    """Yield a warning if a rollback has removed the Vpc's limits, or some nodes do not know the field."""
+    if not written_limits(vpc):
+        recorded = vpc.metadata.annotations.get(RECORD)
+        if recorded:
+            cause = f"spec.bandwidth ({recorded}) is missing, as after a rollback, so the Vpc has no limit"
+            yield Refusal(
+                cause, f"set it again with juneau 0.7.0 or later, or remove the annotation {RECORD}"
+            )
+        return
+
+    nodes = earlier_daemons(objects)
+    if nodes:
+        others = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
+        cause = f"spec.bandwidth has no effect on node {nodes[0]}{others}, where juneau is older than 0.7.0"
+        yield Refusal(cause, "complete the upgrade")

@@ -1,0 +1,61 @@
+"""Reads the bandwidth limits of Vpcs and Pods, which are quantities of bits per second."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from juneau.control.api.resources import Pod, Vpc
+from juneau.control.api.resources.quantities import quantity
+from juneau.model.bandwidth import POD_ANNOTATIONS, Bandwidth
+
+# Container runtimes accept the same range in a Pod's annotations.
+_MIN_BITS_PER_S: Final = 10**3
+_MAX_BITS_PER_S: Final = 10**15
+HINT: Final = "write bits per second from 1k to 1P, such as 100M"
+
+
+def written_limits(resource: Vpc | Pod) -> dict[str, str]:
+    """Return the quantities as their author wrote them, by direction."""
+    if isinstance(resource, Vpc):
+        limits = resource.spec.bandwidth
+        return limits.model_dump(exclude_none=True) if limits else {}
+
+    annotations = resource.metadata.annotations
+    return {direction: annotations[key] for direction, key in POD_ANNOTATIONS.items() if key in annotations}
+
+
+def summary(resource: Vpc | Pod) -> str:
+    """Return a text such as `ingress 1G, egress 100M`, or "" without limits."""
+    return ", ".join(f"{direction} {text}" for direction, text in written_limits(resource).items())
+
+
+def bandwidth_of(resource: Vpc | Pod) -> Bandwidth:
+    """Return the limits to enforce.
+
+    The webhook of an earlier release admits invalid ones. That of a Vpc protects other tenants, so it fails
+    closed. That of a Pod is ignored: its author could as well have left it out.
+    """
+    if_invalid = _MIN_BITS_PER_S if isinstance(resource, Vpc) else 0
+    limits = written_limits(resource)
+    return Bandwidth(**{direction: _bits_per_s(text) or if_invalid for direction, text in limits.items()})
+
+
+def invalid_limits(resource: Vpc | Pod) -> Iterator[str]:
+    """Yield a message for each limit that is no quantity, or is out of range."""
+    for direction, text in written_limits(resource).items():
+        if _bits_per_s(text) is not None:
+            continue
+        if isinstance(resource, Vpc):
+            yield f"spec.bandwidth.{direction}: {text[:64]!r} is not a valid limit"
+        else:
+            yield f"annotation {POD_ANNOTATIONS[direction]}: {text[:64]!r} is not a valid limit"
+
+
+def _bits_per_s(text: str) -> int | None:
+    try:
+        rate = math.ceil(quantity(text))
+    except ValueError:
+        return None
+    return rate if _MIN_BITS_PER_S <= rate <= _MAX_BITS_PER_S else None
