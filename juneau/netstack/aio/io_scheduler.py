@@ -62,6 +62,12 @@ A timer that fires earlier than that is set again, for at least a millisecond, b
 for less. uvloop's timers can be milliseconds early. Treating one as due would put a future time into a TCP
 timestamp, and the peer would drop our next segments (PAWS).
 """
+PAUSE: Final = 5 * MILLISECOND
+"""After this long without work, a stack or a link counts as quiet."""
+QUIET_STEPS: Final = 10
+"""The settles, or batches of packets, for which it stays quiet after a PAUSE: enough for one request on a new
+connection. See docs/decisions/0102-quiet-nodes.md.
+"""
 
 
 def monotonic_us() -> Micros:
@@ -115,6 +121,8 @@ class Scheduler:
         self._deferred = False  # timeouts will be handled after the link was read
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Micros = NEVER
+        self._settled_at: Micros = NEVER
+        self._quiet_settles = 0  # how many more until the stack counts as busy
         self.is_closed = False
 
     def settle(self) -> None:
@@ -209,6 +217,14 @@ class Scheduler:
         if self._again or has_more:
             self._again = False
             self.wake()
+
+        if now - self._settled_at > PAUSE:
+            self._quiet_settles = QUIET_STEPS
+        self._settled_at = now
+        if self._quiet_settles:
+            self._quiet_settles -= 1
+            self._cancel_obsolete_timer(now)
+
         if not stack.quiet_until(self._timer_at):
             if self._is_paused or self._is_yielding:
                 self._arm(stack.next_timeout(can_send=False), now)
@@ -268,9 +284,26 @@ class Scheduler:
 
     # The timer
 
+    def _cancel_obsolete_timer(self, now: Micros) -> None:
+        """Cancel the timer if it would fire long before anything is due. The caller arms it again.
+
+        A busy stack shares a needless wake-up among many requests. A quiet one would pay for it at each,
+        with cold caches.
+        """
+        self.stack.tcp.refresh_timers()
+        if self._timer is None:
+            return
+
+        # Each response postpones the retransmission a little, which is not yet worth a new timer.
+        remaining = max(self._timer_at - now, 0)
+        if self.stack.quiet_until(self._timer_at + remaining + PAUSE):
+            self._timer.cancel()
+            self._timer = None
+            self._timer_at = NEVER
+
     def _arm(self, deadline: Micros | None, now: Micros) -> None:
-        """Arm the timer for `deadline`. A timer that is set for an earlier time stays: one unnecessary
-        wake-up costs less than moving the timer at each ACK.
+        """Arm the timer for `deadline`. A timer that is set for an earlier time stays: in a busy stack, one
+        unnecessary wake-up costs less than moving the timer at each ACK.
         """
         if deadline is None:
             return

@@ -396,6 +396,10 @@ class TcpLayer(TcpContext):
             at = min(at, next(iter(self._time_wait.values())).expires_at)
         return None if at == NEVER else at
 
+    def refresh_timers(self) -> None:
+        """Let `next_timeout` and `quiet_until` notice that the first deadlines were postponed."""
+        self._timers.refresh_first()
+
     def quiet_until(self, at: Micros) -> bool:
         """Return whether no packets are ready and no timer expires before `at`.
 

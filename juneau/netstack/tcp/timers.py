@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 NEVER: Final[Micros] = (1 << 62) - 1
 _TIDY_AT: Final = 256
+_MAX_REFRESHED: Final = 8
+"""The entries that one call of `refresh_first` replaces. More would cost as much as the wake-up it saves."""
 
 
 class TimerHeap:
@@ -75,6 +77,19 @@ class TimerHeap:
                 conn._heap_at = NEVER
             heappop(heap)
         return NEVER
+
+    def refresh_first(self) -> None:
+        """Replace the first entries if their deadlines have moved later, so that `next` is not too early."""
+        for _ in range(_MAX_REFRESHED):
+            at = self.next()
+            if at == NEVER:
+                return
+            conn = self.heap[0][2]
+            due = conn._deadline()
+            if due <= at:
+                return
+            heappop(self.heap)
+            self.arm(conn, due)
 
     def expire(self, now: Micros) -> None:
         heap = self.heap

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from juneau.base.backoff import Backoff
-from juneau.netstack.aio.io_scheduler import monotonic_us
+from juneau.netstack.aio.io_scheduler import PAUSE, QUIET_STEPS, monotonic_us
 from juneau.netstack.types import Micros
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.tap import Tap
@@ -53,6 +53,8 @@ class TapReader:
         self._retry: asyncio.TimerHandle | None = None
         self._retry_s = _RETRIES.first_s
         self._last_at: Micros = 0
+        self._quiet_batches = 0
+        """How many more batches must follow the last pause before busy polling may begin."""
         self._close_us = _CLOSE_US if settings.busy_poll_us else -1
         self._is_polling = False
         self._polls = 0
@@ -91,9 +93,15 @@ class TapReader:
             return
         self._counters["rx.frames"] += taken
         self._counters["rx.batches"] += 1
+
         now = monotonic_us()
-        if (
-            now - self._last_at <= self._close_us
+        gap = now - self._last_at
+        if gap > PAUSE:
+            self._quiet_batches = QUIET_STEPS
+        elif self._quiet_batches:
+            self._quiet_batches -= 1  # the packets of a single request are close too, but nothing follows
+        elif (
+            gap <= self._close_us
             and not self._is_polling
             and self._dispatcher.last_bytes <= _SMALL_BYTES  # bulk data: larger batches are better
         ):

@@ -30,6 +30,7 @@ class FakeStack:
         self.deadline: Micros | None = None
         self.waiting = 0
         self.tcp = SimpleNamespace(buffers_adapt=False, has_urgent_ack=False, send_queue_bytes=0)
+        self.tcp.refresh_timers = lambda: None
         self.events: list[Any] = []
         self.on_timeout: Callable[[Micros], None] = lambda now: None
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from juneau.netstack.aio.io_scheduler import QUIET_STEPS
 from juneau.packetplane.io import reader as module
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.types import PlaneSettings
@@ -28,6 +29,10 @@ class Rig:
         settings = PlaneSettings(busy_poll_us=busy_poll_us)
         self.reader = TapReader(self, self, settings, Counter(), lambda _: None)  # type: ignore[arg-type]
         self.reader.start(self)  # type: ignore[arg-type]
+
+        # The link is in steady use.
+        for _ in range(1 + QUIET_STEPS):
+            self.frame(after_us=1_000)
 
     # Methods of the fake TAP, dispatcher and event loop.
     fds = (7,)
@@ -83,6 +88,15 @@ def test_the_loop_polls_after_frames_in_quick_succession(rig: Rig) -> None:
     rig.frame(after_us=1_000)
     rig.frame(after_us=60)
     assert rig.iterations_until_asleep(us_each=2) == BUSY_POLL_US // 2
+
+
+@pytest.mark.interpreted
+def test_the_loop_sleeps_after_the_frames_of_a_single_request(rig: Rig) -> None:
+    for _ in range(5):
+        rig.frame(after_us=20_000)  # the SYN
+        for _ in ("ACK", "request", "ACK", "FIN", "ACK"):
+            rig.frame(after_us=60)
+        assert not rig.soon
 
 
 @pytest.mark.interpreted
