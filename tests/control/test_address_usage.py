@@ -9,11 +9,11 @@ import pytest
 from juneau.control.api import resources as res
 from juneau.control.api.discovery.table_row_formatter import rows
 from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE
-from juneau.control.controllers import ipam, metrics
+from juneau.control.controllers import broadcast_budget, metrics
+from juneau.testing.network import Network
 from tests.control.cluster import Cluster, node
 from tests.manifest_text import endpoint, pod, subnet, vpc
 from tests.scraped_metrics import total
-from tests.waiting import until
 
 SMALL = vpc("blue"), subnet("a", "blue", "10.80.0.0/28")
 """It has 10 addresses, and the service hello takes one."""
@@ -72,19 +72,27 @@ async def embedded():
     await cluster.stop()
 
 
-async def test_with_many_nodes_the_numbers_wait_but_the_condition_does_not(embedded, monkeypatch):
-    cluster = embedded
-    monkeypatch.setattr(ipam, "_USAGE_S_PER_NODE", 3600)
-    await cluster.apply(node("n1", "192.0.2.1"), *SMALL)
-    for number in range(6):
-        await cluster.apply(pod(f"p{number}", "a"))
-    assert int(shown(cluster, res.Subnet, "a")[0]) <= 2
-    await cluster.apply(pod("p6", "a"))
-    assert shown(cluster, res.Subnet, "a") == ("8", "2", "AlmostFull")
-    pools = cluster.manager.controllers["AllocationPool"]
-    pools._usage_due["subnet-ip-a"] = asyncio.get_running_loop().time() + 0.2
-    await cluster.apply(pod("p7", "a"))
-    await until(lambda: shown(cluster, res.Subnet, "a")[0] == "9")
+def test_with_many_nodes_the_numbers_wait_but_the_condition_does_not(monkeypatch):
+    monkeypatch.setattr(broadcast_budget, "INTERVAL_S_PER_NODE", 3600)
+
+    async def main():
+        cluster = Cluster()
+        await cluster.start()
+        await cluster.apply(node("n1", "192.0.2.1"), *SMALL)
+        for number in range(6):
+            await cluster.apply(pod(f"p{number}", "a"))
+        assert int(shown(cluster, res.Subnet, "a")[0]) <= 2
+
+        await cluster.apply(pod("p6", "a"))
+        assert shown(cluster, res.Subnet, "a") == ("8", "2", "AlmostFull")
+
+        await cluster.apply(pod("p7", "a"))
+        await asyncio.sleep(broadcast_budget.MAX_INTERVAL_S)
+        assert shown(cluster, res.Subnet, "a")[0] == "9"
+        await cluster.stop()
+
+    with Network(0) as network:
+        network.run(main())
 
 
 async def test_only_the_leader_has_metrics_of_pools_and_reconciles(embedded, monkeypatch):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from bench.scale import cluster_objects
 from juneau.control.api import resources as res
-from juneau.control.controllers import fair_queue, ipam
+from juneau.control.controllers import broadcast_budget, fair_queue
 from juneau.control.store.interface import StoreError
 from tests.control.cluster import Cluster, node, parse
 from tests.control.controller_manifests import GATEWAY, attachment
@@ -242,7 +242,7 @@ async def _iterations(count):
 
 @pytest.fixture(autouse=True)
 def _without_timers(monkeypatch):
-    monkeypatch.setattr(ipam, "_USAGE_S_PER_NODE", 0)
+    monkeypatch.setattr(broadcast_budget, "INTERVAL_S_PER_NODE", 0)
     monkeypatch.setattr(fair_queue, "_COOLDOWN_FACTOR", 0)
 
 

@@ -20,7 +20,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain, filterfalse
-from math import inf
 from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
@@ -56,6 +55,7 @@ from juneau.control.controllers.base import (
     moved,
     ready,
 )
+from juneau.control.controllers.broadcast_budget import BroadcastBudget
 from juneau.control.controllers.waiting_claims import ANY, WaitingClaims
 from juneau.control.store.interface import NotFound
 from juneau.model.cluster import DEFAULT_VPC
@@ -69,16 +69,20 @@ VpcEndpoint of Vpc `default` would send its requests to another tenant.
 A pinned address skips this delay only in the namespace that had it last, or for the same object.
 """
 _RECENTLY: Final = f"less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
-_USAGE_S_PER_NODE: Final = 0.1
-"""The interval between two writes of a pool's numbers of used and free addresses into the status of its
-Subnet or Vpc, in seconds per node of the cluster. Up to 10 s of unused time is saved up for bursts. The limit
-exists because every node receives each such status.
-"""
-_USAGE_BURST_S: Final = 10.0
 _MOST_WOKEN: Final = 32
 """The most waiting claims of a pool that one freed value or served claim queues. Each one that is served
 queues the next.
 """
+
+
+class _Record(NamedTuple):
+    """What a Subnet's annotation of recorded addresses should be."""
+
+    text: str
+    left_out: int
+    """How many addresses do not fit into it."""
+    replaces: str
+    """The annotation from which `text` was computed."""
 
 
 class PoolController(Controller[AllocationPool]):
@@ -88,29 +92,28 @@ class PoolController(Controller[AllocationPool]):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._records: dict[str, tuple[str, int]] = {}
-        """For each Subnet by name, the text that its annotation of recorded addresses should have, and how
-        many addresses do not fit into it. This is cached because computing it takes a pass over the Subnet's
-        Pods.
-        """
-        self._usage_due: dict[str, float] = {}
-        """For each pool by name, the event loop's time from which its numbers of used and free addresses may
-        be written to its Subnet or Vpc again.
-        """
+        self._records: dict[str, _Record] = {}
+        """A cache by the Subnet's name, because computing a record takes a pass over the Subnet's Pods."""
+        self._budget = BroadcastBudget(lambda: self.objects.count(Node), lambda key: self.enqueue(key))
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         if isinstance(changed, AllocationLease):
             yield Key("AllocationPool", changed.spec.pool_ref.name)
         elif isinstance(changed, AllocationPool) and self.objects.at(changed.key) is None:
-            self._usage_due.pop(changed.name, None)
+            self._budget.release(changed.key)
         elif isinstance(changed, Vpc):
             yield Key("AllocationPool", generated_names.endpoint_pool(changed.name))
         elif isinstance(changed, Subnet):
-            if self.objects.at(changed.key) is None:
+            if self._is_replaced(changed):
                 self._records.pop(changed.name, None)
             yield Key("AllocationPool", generated_names.subnet_pool(changed.name))
         else:
             yield from self._after_holder(changed)
+
+    def _is_replaced(self, subnet: Subnet) -> bool:
+        """Return whether the Subnet is gone, even if a new one has its name."""
+        current = self.objects.at(subnet.key)
+        return current is None or current.metadata.uid != subnet.metadata.uid
 
     def _after_holder(self, changed: Resource) -> Iterator[Key]:
         """Yield the key of a Subnet's pool if that Subnet's annotation of recorded addresses may be outdated:
@@ -139,52 +142,66 @@ class PoolController(Controller[AllocationPool]):
         full = f"{left_out} addresses of StatefulSet Pods would not survive a restore: use several Subnets"
         limits = [condition(WITHIN_LIMITS, False, "TooManyToRecord", full)] if left_out else []
         await self.report(pool, free, *limits, capacity=capacity, allocated=used)
-        await self._report_usage(pool, AddressUsage(used=used, free=max(capacity - used, 0)))
+
+        # Nodes do not watch pools, but each of them receives the following writes.
+        owner = self._owner_with_usage(pool, AddressUsage(used=used, free=max(capacity - used, 0)))
+        if self._must_wait(pool, owner, text):
+            return
+        if owner is not None:
+            with suppress(NotFound):
+                self.learn(await self.store.apply_status(owner, field_manager(type(owner))))
         if subnet is not None:
             await self.record(subnet.key, text)
+        self._budget.release(pool.key)
 
-    async def _report_usage(self, pool: AllocationPool, usage: AddressUsage) -> None:
-        """Write `usage` into the status of the pool's Subnet or Vpc, once that has a Ready condition. A
-        change of the numbers alone is rate-limited, and may be left to a later reconcile. A change of the
-        condition AddressesAvailable is written without delay.
-        """
+    def _owner(self, pool: AllocationPool) -> Subnet | Vpc | None:
         objects = self.objects
-        owner = recorded_addresses.subnet_of(objects, pool) or recorded_addresses.vpc_of(objects, pool)
-        if owner is None or not pool.is_owned_by(owner) or not owner.status.condition("Ready"):
-            return
-        if isinstance(owner, Vpc) and owner.spec.endpoint_pool is None:
-            return
-        old = owner.status
-        state = address_usage.state(owner, usage)
-        new = old.with_conditions([state], generation=old.observed_generation)
-        if new.conditions == old.conditions:
-            if usage == old.addresses:
-                return
-            wait = self._usage_delay(pool)
-            if wait:
-                self.again_after(pool.key, wait)
-                return
-        changed = owner.model_copy(update={"status": new.model_copy(update={"addresses": usage})})
-        with suppress(NotFound):
-            self.learn(await self.store.apply_status(changed, field_manager(type(owner))))
+        return recorded_addresses.subnet_of(objects, pool) or recorded_addresses.vpc_of(objects, pool)
 
-    def _usage_delay(self, pool: AllocationPool) -> float:
-        """Return the seconds until the rate limit allows writing the pool's usage. A result of 0 also charges
-        one write to the limit.
+    def _owner_with_usage(self, pool: AllocationPool, usage: AddressUsage) -> Subnet | Vpc | None:
+        """Return the pool's Subnet or Vpc with `usage` in its status, or None if there is nothing
+        to write.
         """
-        now = asyncio.get_running_loop().time()
-        due = max(self._usage_due.get(pool.name, -inf), now - _USAGE_BURST_S)
-        if due > now:
-            return due - now
-        self._usage_due[pool.name] = due + _USAGE_S_PER_NODE * self.objects.count(Node)
-        return 0.0
+        owner = self._owner(pool)
+        if owner is None or not pool.is_owned_by(owner) or not owner.status.condition("Ready"):
+            return None
+        if isinstance(owner, Vpc) and owner.spec.endpoint_pool is None:
+            return None
+
+        old = owner.status
+        new = old.with_conditions([address_usage.state(owner, usage)], generation=old.observed_generation)
+        if new.conditions == old.conditions and usage == old.addresses:
+            return None
+        return owner.model_copy(update={"status": new.model_copy(update={"addresses": usage})})
+
+    def _must_wait(self, pool: AllocationPool, changed: Subnet | Vpc | None, record: str) -> bool:
+        """Return whether the new status in `changed` and the annotation `record` must wait for the budget,
+        which then queues the pool again. Only what the start or end of a Pod or VpcEndpoint changes waits.
+        """
+        owner = self._owner(pool)
+        if owner is None:
+            return False
+        if changed is not None and changed.status.conditions != owner.status.conditions:
+            return False  # for example, it is almost full
+
+        recorded = owner.metadata.annotation(ALLOCATED)
+        if record and record != recorded:
+            if not recorded_addresses.have_same_services(recorded, record):
+                return False
+            return not self._budget.request(pool.key, is_urgent=True)  # a backup would lack the address
+
+        if changed is None:
+            return False
+        is_urgent = address_usage.differs_much(owner.status.addresses, changed.status.addresses)
+        return not self._budget.request(pool.key, is_urgent=is_urgent)
 
     def _record_for(self, subnet: Subnet) -> tuple[str, int]:
-        known = self._records.get(subnet.name)
-        if known is None or known[0] != subnet.metadata.annotation(ALLOCATED):
-            known = recorded_addresses.updated(self.objects, subnet)
-            self._records[subnet.name] = known
-        return known
+        annotation = subnet.metadata.annotation(ALLOCATED)
+        record = self._records.get(subnet.name)
+        if record is None or annotation not in (record.text, record.replaces):
+            record = _Record(*recorded_addresses.updated(self.objects, subnet), replaces=annotation)
+            self._records[subnet.name] = record
+        return record.text, record.left_out
 
 
 class LeaseController(Controller[AllocationLease]):

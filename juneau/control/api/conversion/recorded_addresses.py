@@ -68,6 +68,11 @@ def record_of(subnet: Subnet) -> Record:
     return _parsed(subnet.metadata.annotation(ALLOCATED))
 
 
+def have_same_services(text: str, other_text: str) -> bool:
+    """Return whether two annotations record the same addresses for virtual services."""
+    return _parsed(text).services == _parsed(other_text).services
+
+
 @lru_cache(64)
 def _parsed(text: str) -> Record:
     entries = (entry.partition("=") for entry in text.split(",", MOST_RECORDED)[:MOST_RECORDED])

@@ -9,6 +9,11 @@ from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE, AddressUsage
 
 _ALMOST_FULL: Final = 0.8
 """The fraction of used addresses at which the condition AddressesAvailable becomes False."""
+_LARGE_SHARE: Final = 0.05
+_LARGE_COUNT: Final = 8
+"""A large change is one of `_LARGE_SHARE` of the pool, and of this many addresses. By the share alone, each
+Pod of a small Subnet would be one.
+"""
 
 
 def state(owner: Subnet | Vpc, usage: AddressUsage) -> Condition:
@@ -30,6 +35,14 @@ def state(owner: Subnet | Vpc, usage: AddressUsage) -> Condition:
     else:
         text = f"{amount} addresses of spec.endpointPool are in use: add a CIDR to it"
     return Condition(type=ADDRESSES_AVAILABLE, status="False", reason=reason, message=text)
+
+
+def differs_much(shown: AddressUsage | None, actual: AddressUsage | None) -> bool:
+    """Return whether the counts that a status shows would mislead its reader."""
+    if shown is None or actual is None:
+        return shown != actual
+    capacity = actual.used + actual.free
+    return abs(actual.free - shown.free) >= max(_LARGE_SHARE * capacity, _LARGE_COUNT)
 
 
 def only_usage_differs(old: Resource | None, new: Resource | None) -> bool:
