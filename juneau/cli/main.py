@@ -23,6 +23,7 @@ try:
         crds,
         dns_debug_commands,
         doctor,
+        fast_start,
         fuzz,
         lab,
         lab_logs,
@@ -105,6 +106,8 @@ def main() -> None:
         atexit.register(gc.freeze)  # skips the collections at exit: a quarter of a short command's time
     command = "".join(sys.argv[1:2])
     try:
+        if command in fast_start.COMMANDS:
+            fast_start.configure()
         only(command)(prog_name="juneau")
     except ModuleNotFoundError as missing:
         explain(missing, extra_of(command))
