@@ -29,7 +29,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 
 from juneau.linux import netlink_dumps
 from juneau.packetplane import udp_gso
-from juneau.packetplane.bpf import tcx
+from juneau.packetplane.bpf import maps, tcx
 from juneau.packetplane.bpf.errors import failing
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.types import Nic, PlaneError, PlaneSettings
@@ -57,6 +57,7 @@ _DELETE_FILTER = 45
 _GET_FILTERS = 46
 _LINK: Final = Struct("=4xiII")  # ifindex, flags, the flags to change
 _FILTER: Final = Struct("=4xiIII")  # ifindex, handle, parent, priority << 16 | protocol
+_PROGRAM_INFO: Final = Struct("=4xI")  # id, in bpf_prog_info of linux/bpf.h
 _IFLA_GROUP = 27
 _TCA_KIND = 1
 _TCA_OPTIONS = 2
@@ -172,7 +173,9 @@ def _why_displaced(settings: PlaneSettings, hook: Hook) -> str:
                 return ""
             raise
         if first:
-            if first == tcx.own_program(settings.pin_path, hook.ifindex):
+            # This runs for each Pod every two seconds, and to open the link's pin costs much more.
+            [wanted] = maps.object_info(hook.program_fd, _PROGRAM_INFO)
+            if first == wanted or first == tcx.own_program(settings.pin_path, hook.ifindex):
                 return ""
             return f"the tcx program {tcx.program_name(first)!r} (id {first}) ran first"
         filters = _filters(hook.ifindex)
