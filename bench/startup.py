@@ -128,9 +128,9 @@ def measure(checkouts: Sequence[Path], rounds: int) -> dict[str, list[list[float
 
         with lab(Settings(pin=False), manifests, []) as running:
             rows: dict[str, Callable[[Path], float]] = {
-                "juneau get": partial(_command_cpu_s, ["get", "subnets", "--lab", running.name]),
+                "juneau get": partial(_command_cpu_s, ["get", "subnets", "--name", running.name]),
                 "juneau apply": partial(
-                    _command_cpu_s, ["apply", "-f", str(manifests), "--lab", running.name]
+                    _command_cpu_s, ["apply", "-f", str(manifests), "--name", running.name]
                 ),
                 "a daemon's successor": lambda checkout: asyncio.run(
                     _successor_cpu_s(running, folder, checkout)
