@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from juneau.lab.settings import DEFAULT_BASE, DEFAULT_LAB, LabSettings
+from juneau.linux import process_stat
 from juneau.packetplane import private_directories
 from juneau.packetplane.io import tap
 
@@ -118,11 +119,8 @@ class LabBusy(Exception):
 
 def started_at(pid: int) -> int:
     """Return the start time of a process in clock ticks since boot, or 0 if there is no such process."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return 0
-    return int(stat.rpartition(")")[2].split()[19])  # the field `starttime` of proc(5)
+    stat = process_stat.read(pid)
+    return stat.start_ticks if stat else 0
 
 
 class StateDir:

@@ -25,10 +25,9 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 from typing import Final
 
-from juneau.linux import seccomp
+from juneau.linux import process_stat, seccomp
 from juneau.linux.libc import libc
 from juneau.run import say
 from juneau.run.forks import own_signal_handler
@@ -269,8 +268,10 @@ def _is_orphaned() -> bool:
     pid = os.getppid()
     with suppress(OSError):
         while pid and os.getpgid(pid) == os.getpgrp():
-            after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
-            pid = int(after_name.split()[1])  # the parent
+            stat = process_stat.read(pid)
+            if stat is None:
+                return False
+            pid = stat.parent
         return not pid or os.getsid(pid) != os.getsid(0)
     return False
 

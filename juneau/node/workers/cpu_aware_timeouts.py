@@ -7,11 +7,11 @@ timeout also has a longer wall-clock limit.
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final
+
+from juneau.linux import process_stat
 
 ANSWER_S: Final = 1.0
 LONGEST_S: Final = 5.0
@@ -25,7 +25,7 @@ factor, but at least `_WITHOUT_CPU_S` (30 s).
 """
 _WITHOUT_CPU_S: Final = 30.0
 """The floor, in seconds, of the wall-clock limit for the heartbeat of a process that is starved of CPU."""
-_WANTS_TO_RUN: Final = (b"R", b"D", b"T")
+_WANTS_TO_RUN: Final = ("R", "D", "T")
 """The states in /proc/PID/stat for runnable, uninterruptible sleep, and stopped by a signal."""
 
 
@@ -110,15 +110,8 @@ def cpu_seconds(pid: int) -> float:
 
 
 def is_stopped(pid: int) -> bool:
-    return _stat(pid)[:1] == [b"T"]
-
-
-def _stat(pid: int) -> list[bytes]:
-    """Return the fields of /proc/PID/stat that follow the name, or [] if the process has exited."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return []
+    stat = process_stat.read(pid)
+    return stat is not None and stat.state == "T"
 
 
 def _state(pid: int) -> tuple[bool, float]:
@@ -126,7 +119,7 @@ def _state(pid: int) -> tuple[bool, float]:
 
     A process that has exited gives (False, 0.0). See proc(5), stat.
     """
-    fields = _stat(pid)
-    if not fields:
+    stat = process_stat.read(pid)
+    if stat is None:
         return False, 0.0
-    return fields[0] in _WANTS_TO_RUN, (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return stat.state in _WANTS_TO_RUN, stat.cpu_s

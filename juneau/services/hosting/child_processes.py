@@ -13,6 +13,7 @@ from typing import Any
 
 from juneau.base.attribute_patch import bound
 from juneau.base.import_patches import Patch
+from juneau.linux import process_stat
 from juneau.sockets.scope import current
 
 
@@ -44,9 +45,10 @@ def kill(child: Popen[bytes]) -> None:
 def _descendants(ancestor: int) -> list[int]:
     children: dict[int, list[int]] = {}
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has just ended
-            _state, parent, *_ = (process / "stat").read_bytes().rpartition(b")")[2].split()
-            children.setdefault(int(parent), []).append(int(process.name))
+        pid = int(process.name)
+        stat = process_stat.read(pid)
+        if stat is not None:
+            children.setdefault(stat.parent, []).append(pid)
 
     descendants = children.pop(ancestor, [])
     for pid in descendants:

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from juneau.linux import process_stat
+
 FORWARDERS: Final = frozenset(
     {"docker-proxy", "rootlesskit", "rootlessport", "conmon", "slirp4netns", "pasta", "pasta.avx2"}
     | {"kubectl", "ssh", "socat"}
@@ -90,8 +92,8 @@ def _all_pids() -> set[int]:
 
 
 def _parent(pid: int) -> int:
-    fields = _read(f"/proc/{pid}/stat").rpartition(b")")[2].split(maxsplit=2)
-    return int(fields[1]) if fields else 0
+    stat = process_stat.read(pid)
+    return stat.parent if stat else 0
 
 
 def _thread(pid: int, tid: int) -> ThreadState:
