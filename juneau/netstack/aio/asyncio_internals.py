@@ -79,6 +79,14 @@ def app_transport(transport: asyncio.Transport) -> asyncio.Transport:
     return transport
 
 
+def plain_transport(transport: asyncio.BaseTransport) -> asyncio.BaseTransport | None:
+    """Return the transport below a TLS transport of asyncio, or None once that is lost. Any other transport
+    is returned itself.
+    """
+    protocol: TlsInternals | None = getattr(transport, "_ssl_protocol", None)
+    return transport if protocol is None else protocol._transport
+
+
 def is_tls_transport(transport: object) -> bool:
     """Return whether `transport` is a TLS transport of asyncio. One of uvloop does not count."""
     return isinstance(transport, sslproto._SSLProtocolTransport)

@@ -78,7 +78,7 @@ not sent again since "maps".
 Report: TypeAlias = (
     tuple[Literal["services"], list[str]]
     | tuple[Literal["vip", "port"], list[Any], bool]  # whether it is wanted
-    | tuple[Literal["followed"], int, list[tuple[int, str]]]  # changes applied; id and error of services
+    | tuple[Literal["followed"], int]  # the number of changes applied
     | tuple[Literal["start"], int, int, str | None, list[Any]]  # see `ServiceStarts.update`
     | tuple[Literal["answer"], int, list[object] | None]  # number; rows, or None after the last
     | tuple[Literal["barrier"], int]

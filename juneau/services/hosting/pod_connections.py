@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from typing import Any
 
 from juneau.netstack.aio import TcpTransport
+from juneau.netstack.aio.asyncio_internals import plain_transport
 from juneau.netstack.aio.connection_data_pump import BytesLike
 from juneau.sockets.scope import current
 
 
 def reserve_for_its_vpc(transport: asyncio.BaseTransport) -> None:
-    tls = getattr(transport, "_ssl_protocol", None)
-    plain = transport if tls is None else tls._transport
+    plain = plain_transport(transport)
     if type(plain) is TcpTransport:
         plain.__class__ = _ToPod
 

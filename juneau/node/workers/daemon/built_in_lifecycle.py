@@ -152,6 +152,10 @@ class BuiltInWorker(Worker):
 
     take_over = Worker.serve  # the supervisor has called `verify`
 
+    def _on_ready(self, process: ProcessHandle) -> None:
+        """Promote the process without a trial. In a takeover, the self-test of `verify` takes its place."""
+        self._promote(process)
+
     async def release(self) -> None:
         await super().release()
         if self.serving is not None:  # the next daemon's process will use the DNS cache

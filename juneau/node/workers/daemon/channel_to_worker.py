@@ -279,7 +279,7 @@ class Session:
             return
         message = json.loads(packed)
         match message:
-            case "followed", int(count), _:
+            case "followed", int(count):
                 self._followed = count
                 self._handle(message)
             case "answer", int(number), list() | None as more:

@@ -92,8 +92,6 @@ class ProcessHandle:
         """The virtual addresses and ports that the process requests now, as an ordered set. An address comes
         before its ports.
         """
-        self.failed: dict[int, str] = {}
-        """Why services could not start, by service id."""
         self.starts = ServiceStarts()
         self.problem = ""
         """Why the package could not be loaded, or ""."""
@@ -182,8 +180,8 @@ class ProcessHandle:
                 self.is_outdated = True
             case "start", int(service_id), int(vpc_id), str() | None as error, list(other_ports):
                 self.starts.update(service_id, vpc_id, error, other_ports)
-            case "followed", int(), list(failed):
-                self.failed = {int(number): str(why) for number, why in failed}
+            case "followed", int():
+                pass  # the session has recorded the count
             case _:
                 raise ValueError(f"{report!r:.150}")
         self.owner.on_progress(self)

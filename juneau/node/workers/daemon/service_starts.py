@@ -12,6 +12,7 @@ from juneau.packetplane.bpf import abi
 
 _ALL_VPCS: Final = 0
 _MAX_ERROR_CHARS: Final = 200
+_MAX_LISTED_ERRORS: Final = 16
 _MAX_OTHER_PORTS: Final = 256
 _MAX_SERVICES: Final = 256
 
@@ -53,6 +54,11 @@ class ServiceStarts:
         """Return whether a first attempt is in progress for this VPC, or with None for any."""
         starting = {of_vpc for (_, of_vpc), error in self._errors.items() if not error}
         return bool(starting if vpc_id is None else starting & {_ALL_VPCS, vpc_id})
+
+    def errors_for_all_vpcs(self) -> tuple[str, ...]:
+        """Return why services have failed as a whole, and not only in some VPCs."""
+        errors = [error for (_, vpc_id), error in self._errors.items() if error and vpc_id == _ALL_VPCS]
+        return tuple(sorted(errors)[:_MAX_LISTED_ERRORS])
 
     def needed_for(self, served: Iterable[ServedPort]) -> set[str]:
         """Return the errors of the incomplete starts that these ports need, with "" for a first attempt."""

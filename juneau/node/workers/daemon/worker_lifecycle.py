@@ -267,7 +267,7 @@ class Worker:
             self.counters["worker.restarts"],
             self.serving is not None,
             problem,
-            tuple(process.failed.values() if process else ()),
+            process.starts.errors_for_all_vpcs() if process else (),
             _texts(rows, "error"),
             _texts(rows, NOT_READY),
         )
@@ -316,9 +316,6 @@ class Worker:
 
     def _regression_of(self, process: ProcessHandle) -> str:
         errors = process.starts.needed_for(self._served_ports())
-        if process.failed:
-            errors.update(process.failed.get(port.service_id, "") for port in self._served_ports())
-
         causes = sorted(errors - {""})
         more = len(causes) - _MAX_NAMED_ERRORS
         return "; ".join(causes[:_MAX_NAMED_ERRORS]) + (f"; and {more} more" if more > 0 else "")
@@ -348,7 +345,7 @@ class Worker:
         process = self._latest
         if process is None:
             return True
-        if process.has_served or not self.profile.has_limits:  # built-in services have a self-test
+        if process.has_served:
             return False
 
         def has_failed() -> bool:
@@ -503,7 +500,7 @@ class Worker:
         self._progress.set()
 
     def _on_ready(self, process: ProcessHandle) -> None:
-        if self.serving is None or not self.profile.has_limits:
+        if self.serving is None:
             # Clients wait for the services that still start, so one VPC's slow start holds back no other.
             self._promote(process)
         elif process is not self._on_trial:

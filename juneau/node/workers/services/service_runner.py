@@ -56,7 +56,6 @@ _UNSENT_PACKETS: Final = 4 << 20
 `capture.lost`.
 """
 _FAILED: Final = 1
-_MOST_FAILED: Final = 16
 
 
 class _RemoteMaps:
@@ -187,17 +186,20 @@ class ServiceRunner:
         self._report()
 
     def _report(self) -> None:
-        """Report to the daemon how many changes the services have applied, and up to 16 services that have
-        failed.
-        """
-        self._report_starts()
-        failed = [(number, why[:200]) for number, why in self.host.failed.items()][:_MOST_FAILED]
-        self._tell(("followed", self._count, failed))
+        """Report to the daemon how many changes the services have applied, and which are not running."""
+        self._report_starts()  # first, or the daemon could take the process for ready
+        self._tell(("followed", self._count))
 
     def _report_starts(self) -> None:
-        """Report in which VPCs a third-party service has begun to start, has failed, or runs by now."""
-        foreign = (start for start in self.host._not_running() if start.service_id >= FIRST_FOREIGN_ID)
-        starts = {(start.service_id, start.vpc_id): start for start in foreign}
+        """Report in which VPCs a service has begun to start, has failed, or runs by now.
+
+        The daemon does not wait for the start of a built-in service, so it is told only of its failure.
+        """
+        starts = {
+            (start.service_id, start.vpc_id): start
+            for start in self.host._not_running()
+            if start.service_id >= FIRST_FOREIGN_ID or start.error
+        }
 
         # New ones first, or the daemon could take the moment between two starts for the end of all.
         for key, start in starts.items():
