@@ -59,6 +59,10 @@ MAX_PADDING: Final = 64
 views do not keep those bytes in memory. Ethernet adds up to 46 bytes of padding.
 """
 
+_IPV4_WITHOUT_OPTIONS: Final = 0x45
+"""The first byte of such a header: version 4, and a length of five words."""
+_IPV4_FIRST_UNICAST: Final = 0x0100_0000  # 1.0.0.0
+_IPV4_MULTICAST: Final = 0xE000_0000  # 224.0.0.0
 _IPV6_MULTICAST: Final = ANY_IPV6 | 0xFF << 120
 """The first address of ff00::/8."""
 
@@ -98,6 +102,7 @@ class Stack:
             raise Misuse(f"stack: mtu {link.mtu}, allowed {MIN_MTU}..{ipv4.MAX_TOTAL_LENGTH}")
         if len(secret) < MIN_SECRET:
             raise Misuse(f"stack: secret has {len(secret)} bytes, allowed {MIN_SECRET} or more")
+
         self.link = link
         self.limits = limits
         self.counters = Counters()
@@ -106,12 +111,14 @@ class Stack:
         self.events: list[Event] = []
         """Events not yet delivered. Use `take_events`, or read this list and clear it."""
         self._has_ipv6 = False
+
         self.tcp = TcpLayer(link, limits, tcp, rng, secret, self.counters, self.events)
         self._output = IpOutput(link, limits, self.counters, rng, self.tcp.path_mtus)
         self._reassembler = Reassembler(limits, self.counters)
         self._udp = UdpLayer(link, limits, self.counters, self.events, self._output, self.addresses, rng)
         self._unbound = UdpSocket(self._udp, Endpoint(0, 0), None)
         self._icmp = IcmpLayer(limits, self.counters, self._output, self.tcp, self._udp)
+
         self._observer: Observer | None = None
         self.receive: Receive = self._receive
         """Process one IP packet. This never raises, whatever its bytes. The stack may keep the buffer.
@@ -173,12 +180,15 @@ class Stack:
 
     def _add_address(self, ip: int) -> None:
         if is_martian(ip) and not (self.loopback and is_loopback(ip)):
-            shown = format_ip(ip) if ip >> 128 == ANY_IPV6 >> 128 else f"{ip:#010x}"
+            is_valid_ipv6 = ip >> 128 == ANY_IPV6 >> 128
+            shown = format_ip(ip) if is_valid_ipv6 else f"{ip:#010x}"
             raise Misuse(f"add address {shown}: not a unicast address")
+
         if is_ipv6(ip):
             if self.link.mtu < ipv6.MIN_MTU and ip != LOOPBACK_IPV6:
                 raise Misuse(f"add address {format_ip(ip)}: mtu {self.link.mtu}, IPv6 needs {ipv6.MIN_MTU}")
             self._has_ipv6 = True
+
         self.addresses.add(ip)
 
     def remove_address(self, ip: AnyIp, now: Micros) -> None:
@@ -207,39 +217,52 @@ class Stack:
         """
         self.counters.values["ip.received"] += 1
         size = len(packet)
-        if size >= HEADER_BYTES:
-            fields = (
-                ipv4_header(packet) if IS_COMPILED and isinstance(packet, bytes) else _unpack_header(packet)
+        if size < HEADER_BYTES:
+            self._receive_general(packet, path, now, csum_ok)
+            return
+
+        fields = ipv4_header(packet) if IS_COMPILED and isinstance(packet, bytes) else _unpack_header(packet)
+        version_ihl, tos, total_length, ident, flags_offset, ttl, proto, checksum, src, dst = fields
+
+        # The 16-bit words of a valid header add up to a multiple of 0xFFFF (RFC 1071).
+        header_sum = 256 * (version_ihl + ttl) + tos + proto + total_length + ident + flags_offset + checksum
+        header_sum += src + dst
+
+        if not (
+            version_ihl == _IPV4_WITHOUT_OPTIONS
+            # It is for this stack.
+            and (
+                dst in self.addresses or (self._udp.any_source and dst < _IPV4_MULTICAST and dst >> 24 != 127)
             )
-            version_ihl, tos, total_length, ident, flags_offset, ttl, proto, checksum, src, dst = fields
-            words = 256 * (version_ihl + ttl) + tos + proto + total_length + ident + flags_offset + checksum
-            if (
-                version_ihl == 0x45
-                and (
-                    dst in self.addresses or (self._udp.any_source and dst < 0xE000_0000 and dst >> 24 != 127)
-                )
-                and not flags_offset & FRAGMENT_MASK
-                and HEADER_BYTES <= total_length <= size
-                and not (words + src + dst) % 0xFFFF  # the header checksum
-                and 0x0100_0000 <= src < 0xE000_0000  # no martian; 240.0.0.0/4 takes the general path
-                and src >> 24 != 127
-                and src not in self.addresses
-            ):
-                if size - total_length > MAX_PADDING:
-                    packet = bytes(packet[:total_length])
-                if proto == PROTO_TCP and size <= COPY_BYTES and type(packet) is bytes:
-                    self.tcp.receive(src, dst, tos, packet[HEADER_BYTES:total_length], path, now, csum_ok)
-                    return
-                view = packet if type(packet) is memoryview else memoryview(packet)
-                payload = view[HEADER_BYTES:total_length]
-                if proto == PROTO_TCP:
-                    self.tcp.receive(src, dst, tos, payload, path, now, csum_ok)
-                elif proto != PROTO_UDP:
-                    self._deliver(_make_header(fields), payload, packet, path, now, csum_ok=csum_ok)
-                elif not self._udp.receive(src, dst, payload, path, now, csum_ok):
-                    self._icmp.send_error(IcmpErrorKind.PORT, _make_header(fields), packet, path, now)
-                return
-        self._receive_general(packet, path, now, csum_ok)
+            # It is whole and intact.
+            and not flags_offset & FRAGMENT_MASK
+            and HEADER_BYTES <= total_length <= size
+            and header_sum % 0xFFFF == 0
+            # It is from another host. The rare sources in 240.0.0.0/4 take the general path.
+            and _IPV4_FIRST_UNICAST <= src < _IPV4_MULTICAST
+            and src >> 24 != 127
+            and src not in self.addresses
+        ):
+            self._receive_general(packet, path, now, csum_ok)
+            return
+
+        if size - total_length > MAX_PADDING:
+            packet = bytes(packet[:total_length])  # a queued view would keep the padding in memory
+
+        # Copying a small segment is cheaper than making a view of it.
+        if proto == PROTO_TCP and size <= COPY_BYTES and type(packet) is bytes:
+            self.tcp.receive(src, dst, tos, packet[HEADER_BYTES:total_length], path, now, csum_ok)
+            return
+
+        view = packet if type(packet) is memoryview else memoryview(packet)
+        payload = view[HEADER_BYTES:total_length]
+        if proto == PROTO_TCP:
+            self.tcp.receive(src, dst, tos, payload, path, now, csum_ok)
+        elif proto == PROTO_UDP:
+            if not self._udp.receive(src, dst, payload, path, now, csum_ok):
+                self._icmp.send_error(IcmpErrorKind.PORT, _make_header(fields), packet, path, now)
+        else:
+            self._deliver(_make_header(fields), payload, packet, path, now, csum_ok=csum_ok)
 
     def _receive_general(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool) -> None:
         """Process any IP packet, and count the reason if it is dropped (RFC 1122 3.2.1)."""
@@ -252,8 +275,10 @@ class Stack:
         except Malformed as err:
             self.counters.malformed(err)
             return
+
         if len(packet) - header.total_length > MAX_PADDING:
-            packet = bytes(packet[: header.total_length])
+            packet = bytes(packet[: header.total_length])  # a queued view would keep the padding in memory
+
         dst = header.dst
         if dst not in self.addresses and not self._takes_foreign(dst):
             self.counters.drop("ip.not_ours")
@@ -300,6 +325,7 @@ class Stack:
                 self.counters.drop(problem.reason)
                 self._icmp.send_parameter_problem(problem, header, packet, path, now)
                 return
+
         payload = memoryview(packet)[header.header_bytes : header.total_length]
         if not header.is_fragment:
             self._deliver(header, payload, packet, path, now, csum_ok=csum_ok)
@@ -319,15 +345,15 @@ class Stack:
 
         Return False if the batch was not processed. The caller must then pass each packet to `receive`.
         """
+        if self._observer is not None:
+            return False  # a capture must see each packet
+
         header = frames[0][ip_at : ip_at + HEADER_BYTES]
         src, dst = _unpack_header(header)[-2:]
-        is_queued: bool = (
-            self._observer is None
-            and ones_sum(header) == 0xFFFF
-            and dst in self.addresses
-            and self._source_ok(src)
-            and self._udp.receive_batch(src, dst, frames, ip_at + HEADER_BYTES, path, now)
-        )
+        if ones_sum(header) != 0xFFFF or dst not in self.addresses or not self._source_ok(src):
+            return False
+
+        is_queued: bool = self._udp.receive_batch(src, dst, frames, ip_at + HEADER_BYTES, path, now)
         if is_queued:
             self.counters.values["ip.received"] += len(frames)
         return is_queued
@@ -348,6 +374,7 @@ class Stack:
         *,
         csum_ok: bool,
     ) -> None:
+        """Pass the payload of a whole packet to its protocol, or answer with an ICMP error."""
         if header.proto == PROTO_TCP:
             self.tcp.receive(header.src, header.dst, header.tos, payload, path, now, csum_ok)
         elif header.proto == PROTO_UDP:
@@ -357,7 +384,8 @@ class Stack:
             self._icmp.receive(header, payload, path, now)
         else:
             self.counters.drop("ip.unknown_protocol")
-            if not (header.proto == ipv6.NO_NEXT_HEADER and is_ipv6(header.src)):
+            is_empty_ipv6 = header.proto == ipv6.NO_NEXT_HEADER and is_ipv6(header.src)  # RFC 8200 4.7
+            if not is_empty_ipv6:
                 self._icmp.send_error(IcmpErrorKind.PROTOCOL, header, packet, path, now)
 
     # Time
@@ -380,9 +408,11 @@ class Stack:
         """
         if can_send and self.wants_output:
             return self._output.now
-        tcp = self.tcp.next_timeout() if can_send else self.tcp.next_timer()
-        due = [t for t in (self._reassembler.next_timeout(), tcp) if t is not None]
-        return min(due, default=None)
+
+        tcp_at = self.tcp.next_timeout() if can_send else self.tcp.next_timer()
+        reassembly_at = self._reassembler.next_timeout()
+        deadlines = [at for at in (reassembly_at, tcp_at) if at is not None]
+        return min(deadlines, default=None)
 
     def quiet_until(self, at: Micros) -> bool:
         """Return True if nothing is due before `at`, so that a timer set for `at` can stay.
@@ -407,11 +437,16 @@ class Stack:
         if not self._output.queue:
             packets = self.tcp.take_packets(now, budget)
         else:
-            share = budget - budget // 2 if self._odd_to_output else budget // 2
+            # The odd packet goes to each side in turn, so that a budget of 1 starves neither.
+            datagram_share = budget // 2
+            if self._odd_to_output:
+                datagram_share += budget % 2
             self._odd_to_output = not self._odd_to_output
-            packets = self._output.take(share)
+
+            packets = self._output.take(datagram_share)
             packets += self.tcp.take_packets(now, budget - len(packets))
             packets += self._output.take(budget - len(packets))
+
         self.counters.values["ip.sent"] += len(packets)
         if self._observer is not None:
             for packet in packets:
@@ -559,4 +594,4 @@ def is_martian(ip: int) -> bool:
     """
     if ip > MAX_IPV4:
         return not LOOPBACK_IPV6 < ip < _IPV6_MULTICAST or unmap_ipv4(ip) != ip
-    return ip < 0x0100_0000 or ip >> 24 == 127 or ip >> 28 == 0xE or ip == MAX_IPV4
+    return ip < _IPV4_FIRST_UNICAST or ip >> 24 == 127 or ip >> 28 == 0xE or ip == MAX_IPV4

@@ -68,10 +68,11 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 
 class ConnectionDataPump:
     __slots__ = (
-        "_burst_at", "_burst_writes", "_context", "_delivered_at", "_eof_received", "_has_buffer",
-        "_in_context", "_quick_until", "_read_scheduled", "_scheduler", "_started", "_takes_views",
-        "_transport", "_writes", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
-        "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
+        "_burst_at", "_burst_writes", "_context", "_delivered_at", "_eof_received", "_in_context",
+        "_is_buffered_protocol", "_read_ahead_until", "_read_scheduled", "_scheduler", "_started",
+        "_takes_views", "_transport", "_writes_since_read", "closing", "conn", "eof_written", "high_water",
+        "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk",
+        "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -94,47 +95,51 @@ class ConnectionDataPump:
         self._in_context = False
         self.conn = conn
         self._transport = transport
-        self.snd_limit = snd_limit
+
+        # Reading
         self.read_chunk = READ_CHUNK
+        self.paused = False
+        self._started = False  # connection_made has run
+        self._read_scheduled = False
+        self._read_ahead_until = 0
+        self._delivered_at = 0  # the value of `Scheduler.wakes` after the last data or connection_made
+        self._eof_received = False
+
+        # Writing
+        self.snd_limit = snd_limit
         self.high_water: Any = HIGH_WATER  # asyncio accepts floats too
         self.low_water: Any = LOW_WATER
         self.protocol_paused = False
-        self._started = False  # connection_made has run
-        self.paused = False
-        self._read_scheduled = False
-        self._quick_until = 0
-        self._writes = 0  # the writes since data was last delivered
+        self.eof_written = False
+        self._writes_since_read = 0
         self._burst_at = -1  # the value of `Scheduler.wakes` at the last write after the peer's FIN
         self._burst_writes = 0  # the writes at that value, and so in one loop iteration
-        self._delivered_at = 0  # the value of `Scheduler.wakes` after the last data or connection_made
-        self._eof_received = False
-        self.eof_written = False
+
+        # Ending
         self.closing = False
         self.resets_on_close = False  # SO_LINGER is 0
         self.is_like_kernel = False  # an abort ends with FIN
         self.lost = 0  # 1 once connection_lost is scheduled; each later write adds 1
+
         self.set_protocol(protocol)
         conn.user = self
 
     def start(self, waiter: asyncio.Future[None] | None = None) -> None:
         """Call the protocol's `connection_made`, and start reading. As in asyncio, a callback does so later.
-        It happens at once only if there is no `waiter` and the protocol is a stream protocol with a true
-        `starts_at_once`.
 
-        `waiter` is completed after that call, and the task that awaits it runs next. The first read comes
-        after that, so that the task can start TLS.
+        `waiter` is completed between the two, so that its task can start TLS before the first read.
         """
         protocol: Any = self.protocol
         if waiter is not None:
             self._scheduler.loop.call_soon(self._begin_for_task, protocol, waiter)
         elif self._takes_views and getattr(protocol, "starts_at_once", False):
-            self._begin(protocol)
+            self._begin(protocol)  # this stream protocol has declared that it cannot tell the difference
         else:
             self._scheduler.loop.call_soon(self._begin, protocol)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self.protocol: asyncio.BaseProtocol | None = protocol
-        self._has_buffer = isinstance(protocol, asyncio.BufferedProtocol)
+        self._is_buffered_protocol = isinstance(protocol, asyncio.BufferedProtocol)
         # A StreamReader copies the data itself.
         self._takes_views = type(protocol) is asyncio.StreamReaderProtocol or bool(
             getattr(protocol, "takes_views", False)
@@ -146,6 +151,7 @@ class ConnectionDataPump:
             return method(*args)
         if self._in_context:  # a context cannot be entered twice, as by `pause_writing` in `data_received`
             return self._context.copy().run(method, *args)
+
         self._in_context = True
         try:
             return self._context.run(method, *args)
@@ -170,13 +176,16 @@ class ConnectionDataPump:
         self._schedule_read()
 
     def on_readable(self) -> None:
-        if self._started and not self.paused and not self.closing and not self._read_scheduled:
-            if self.conn.rcv.chunks.size:
-                self._read_data()
-            elif self._scheduler.has_iterated_since(self._delivered_at):
-                self._read_end()
-            else:
-                self._schedule_read()
+        if not self._started or self.paused or self.closing or self._read_scheduled:
+            return
+
+        if self.conn.rcv.chunks.size:
+            self._read_data()
+        elif self._scheduler.has_iterated_since(self._delivered_at):
+            self._read_end()
+        else:
+            # As with a kernel socket, the tasks that the last data has woken run before EOF is reported.
+            self._schedule_read()
 
     def _begin(self, protocol: asyncio.BaseProtocol) -> None:
         try:
@@ -196,10 +205,13 @@ class ConnectionDataPump:
     def _start_reading(self) -> None:
         self._started = True
         self._delivered_at = self._scheduler.wakes
+
         if getattr(self.protocol, "takes_views", False):  # our streams read at once, as on uvloop
             self.on_readable()
         else:  # as on asyncio's loop, a task that `connection_made` has started runs first
             self._read_soon()
+
+        # `on_closed` has ignored an end before `connection_made`.
         if self.conn.close_reason is not None:
             self.on_closed(self.conn.close_reason)
 
@@ -216,24 +228,25 @@ class ConnectionDataPump:
 
     def _read_scheduled_now(self) -> None:
         self._read_scheduled = False
+        if self.paused or self.closing:
+            return
+
         conn = self.conn
-        if not self.paused and not self.closing:
-            if conn.rcv.chunks.size:
-                self._read_data()
-            elif conn.rcv.fin_seq is not None or conn.close_reason is not None:
-                self._read_end()
+        if conn.rcv.chunks.size:
+            self._read_data()
+        elif conn.rcv.fin_seq is not None or conn.close_reason is not None:
+            self._read_end()
 
     def read_ahead(self) -> None:
-        """Deliver waiting data to the protocol now, if at most QUICK_US microseconds have passed since a
-        scheduled delivery that could not pass on all received data. Otherwise do nothing.
+        """Deliver waiting data now, if a delivery has left some behind within the last QUICK_US.
 
         A scheduled delivery takes two loop iterations. A fast peer sends more in that time, and fills the
         window.
         """
-        until = self._quick_until
-        if self.conn.rcv.chunks.size and self.is_reading() and self._scheduler.clock() < until:
+        deadline = self._read_ahead_until
+        if self.conn.rcv.chunks.size and self.is_reading() and self._scheduler.clock() < deadline:
             self._read_data()
-            self._quick_until = until
+            self._read_ahead_until = deadline  # `_read_data` has renewed it, which could starve other tasks
 
     def _read_data(self) -> None:
         """Deliver up to `read_chunk` bytes, or to a BufferedProtocol as many as fit its buffer. Further data
@@ -242,22 +255,31 @@ class ConnectionDataPump:
         conn = self.conn
         scheduler = self._scheduler
         rcv = conn.rcv
-        self._quick_until = scheduler.clock() + QUICK_US if rcv.chunks.size > READ_CHUNK else 0
-        if self._writes == 1:
+        self._read_ahead_until = scheduler.clock() + QUICK_US if rcv.chunks.size > READ_CHUNK else 0
+
+        # A protocol that has answered the last data with one write will probably do so again.
+        if self._writes_since_read == 1:
             scheduler.expect_one_write()
-        self._writes = 0
+        self._writes_since_read = 0
+
+        # The protocol may resume reading before it wakes its task. That must not schedule a read yet, which
+        # would run ahead of the task.
         was_scheduled = self._read_scheduled
-        self._read_scheduled = True  # the protocol may resume reading before it wakes its task
+        self._read_scheduled = True
         try:
             self._deliver(conn)
         finally:
             self._read_scheduled = was_scheduled
         self._delivered_at = scheduler.wakes
+
         if conn.in_ready_queue:
             scheduler.wake()  # the window has opened, so a window update may be due
+
         if self.paused:
             return
-        if not self._takes_views:  # more may arrive in this iteration, which only a StreamReader hides
+        if not self._takes_views:
+            # asyncio calls `data_received` once in a loop iteration. A scheduled read holds back what
+            # arrives until the next. A StreamReader hides the calls, so it needs no such delay.
             self._read_soon()
         elif rcv.chunks.size or rcv.fin_seq is not None or conn.close_reason is not None:
             self._schedule_read()
@@ -273,13 +295,16 @@ class ConnectionDataPump:
             self._fail()
 
     def _deliver(self, conn: TcpConnection) -> None:
+        """Move received data from the connection to the protocol. If that raises, abort the connection."""
         protocol: Any = self.protocol
         try:
-            if self._has_buffer:
+            if self._is_buffered_protocol:
                 self._call(self._fill_buffer, conn, protocol)
                 return
+
             pieces = conn.read(self.read_chunk)
             if self._takes_views and len(pieces) <= MANY_PIECES:
+                # A StreamReader takes the pieces as they are, which saves the copy of joining them.
                 for piece in pieces:
                     protocol.data_received(piece)
             else:
@@ -293,6 +318,7 @@ class ConnectionDataPump:
         buffer: Any = protocol.get_buffer(-1)
         if not len(buffer):
             raise RuntimeError("get_buffer() returned an empty buffer")
+
         filled = 0
         with memoryview(buffer) as view:
             for piece in conn.read(len(view)):
@@ -311,44 +337,52 @@ class ConnectionDataPump:
         except BaseException as exc:  # noqa: BLE001 (whatever the application raises)
             self._fatal_error(exc, "Fatal error: protocol.eof_received() call failed.")
             return
+
         if not keep_open:
             self.close()
 
     # Writing
 
     def buffered(self) -> int:
-        """Return the size of the write buffer: the bytes by which the send queue (unsent and unacknowledged
-        data) exceeds the send buffer, which is normally `snd_limit`. Return 0 once `connection_lost` is
-        scheduled.
+        """Return the size of asyncio's write buffer: the part of the send queue (unsent and unacknowledged
+        data) that would not fit into a kernel's send buffer.
         """
         if self.lost:
             return 0
-        limit = self.snd_limit
-        if self._scheduler.buffers_adapt and limit == SND_LIMIT:
-            limit = self.conn.send_buffer(limit)
-        return max(0, self.conn.snd.unacked - limit)
+
+        # The size adapts to the connection only if the application has left the default.
+        send_buffer_bytes = self.snd_limit
+        if self._scheduler.buffers_adapt and send_buffer_bytes == SND_LIMIT:
+            send_buffer_bytes = self.conn.send_buffer(send_buffer_bytes)
+        return max(0, self.conn.snd.unacked - send_buffer_bytes)
 
     def send(self, data: BytesLike) -> None:
+        """Queue `data` on the connection, and pause the protocol if too much is queued."""
         if self.lost:
+            # As in asyncio, the data is discarded. `lost` also counts such writes.
             if self.lost == LOST_WRITES:  # only once: a handler may write in a loop that never awaits
                 _log.warning("write to %r, whose connection is lost", self.conn)
             self.lost += 1
             return
+
         conn = self.conn
         try:
             conn.send(data)
         except Misuse:  # the connection has ended
             self._fail()
             return
-        self._writes += 1
+        self._writes_since_read += 1
         self._scheduler.on_write()
+
+        # This is `if self.buffered()`, written out to save a call in each write.
         snd = conn.snd
-        limit = self.snd_limit
-        if self._scheduler.buffers_adapt and limit == SND_LIMIT:
-            limit = conn.send_buffer(limit)
-        if snd.queue.end - snd.una > limit:
+        send_buffer_bytes = self.snd_limit
+        if self._scheduler.buffers_adapt and send_buffer_bytes == SND_LIMIT:
+            send_buffer_bytes = conn.send_buffer(send_buffer_bytes)
+        if snd.queue.end - snd.una > send_buffer_bytes:
             conn.want_writable = True
             self._maybe_pause()
+
         if conn.rcv.fin_seq is not None:
             self._on_write_after_fin()
 
@@ -362,6 +396,8 @@ class ConnectionDataPump:
             except Misuse:  # the connection has ended
                 self._fail()
                 return
+
+        # Only the last piece triggers output and flow control.
         self.send(pieces[-1])
 
     def _on_write_after_fin(self) -> None:
@@ -371,6 +407,7 @@ class ConnectionDataPump:
         that answer while the task writes, but the stack needs the event loop
         (docs/decisions/0062-transports.md).
         """
+        # Only very many writes in one loop iteration show a task that never yields.
         if self._burst_at != self._scheduler.wakes:
             self._burst_at = self._scheduler.wakes
             self._burst_writes = 0
@@ -379,7 +416,8 @@ class ConnectionDataPump:
             return
 
         # A protocol with its own `pause_writing` would take the call for a sign of a slow reader.
-        pause_writing = getattr(getattr(self.protocol, "pause_writing", None), "__func__", None)
+        bound_method = getattr(self.protocol, "pause_writing", None)
+        pause_writing = getattr(bound_method, "__func__", None)
         only_drain_waits = pause_writing is asyncio.StreamReaderProtocol.pause_writing
         if only_drain_waits and not self.protocol_paused and not self.lost:
             self.protocol_paused = True
@@ -421,7 +459,7 @@ class ConnectionDataPump:
         if self.buffered():
             self.conn.want_writable = True
         elif self.closing:
-            self._hand_over(None)
+            self._close_connection(None)
 
     def write_eof(self) -> None:
         if self.closing or self.eof_written:
@@ -436,12 +474,13 @@ class ConnectionDataPump:
         if self.closing:
             return
         self.closing = True
+
         if not self.buffered():
-            self._hand_over(None)
+            self._close_connection(None)
         elif self.conn.close_reason is None:
-            self.conn.want_writable = True
+            self.conn.want_writable = True  # `on_writable` closes it once the write buffer is empty
         else:
-            self._fail()
+            self._fail()  # the write buffer can never be sent
 
     def abort(self, error: BaseException | None, *, sends_fin: bool) -> None:
         """End the connection: drop the write buffer, but still send the data in the send buffer, as a kernel
@@ -452,35 +491,37 @@ class ConnectionDataPump:
         """
         if self.lost:
             return
+
         conn = self.conn
-        excess = self.buffered()
-        if excess:
-            conn.drop_unsent(conn.send_queue_bytes - excess, keeps_fin=sends_fin)
+        write_buffer_bytes = self.buffered()
+        if write_buffer_bytes:
+            kept_bytes = conn.send_queue_bytes - write_buffer_bytes
+            conn.drop_unsent(kept_bytes, keeps_fin=sends_fin)
+
         if sends_fin:
-            self._hand_over(error)
+            self._close_connection(error)
         elif self.resets_on_close or not conn.send_queue_bytes or conn.close_reason is not None:
             self._reset(error)
         else:
             self._finish(error)
-            DelayedReset(self._scheduler, conn)
+            DelayedReset(self._scheduler, conn)  # it takes over the connection until the data is sent
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Handle the end of the stack's connection. A normal end needs nothing here.
-
-        The protocol gets an error at its next read or write. It gets the error at once if data waits in the
-        write buffer, if this side has aborted the connection or exceeded its quota, or if the protocol is one
-        of our streams that is paused with nothing left to read.
-        """
+        """Tell the protocol that an error has ended the connection. A normal end needs nothing here."""
         if self.lost or not self._started or reason is CloseReason.NORMAL:
             return
+
         waits_to_write = self.protocol_paused or self.buffered() > 0
         if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or waits_to_write:
+            # Our side has ended it, or a writer would wait for ever. Fail now, after the received data.
             while self.is_reading() and self.conn.recv_queue_bytes:
                 self._read_data()
             self._fail()
-        elif self.paused and self._is_drained_stream():  # programs of earlier releases wait for this
+        elif self.paused and self._is_drained_stream():
+            # No read will follow, but programs of earlier releases wait for the error.
             self._fail()
         else:
+            # As with a kernel socket, the next read or write gets the error.
             self.on_readable()
 
     def _is_drained_stream(self) -> bool:
@@ -488,8 +529,10 @@ class ConnectionDataPump:
         task has read all that arrived, and the peer has sent no FIN.
         """
         protocol: Any = self.protocol
-        if self.conn.recv_queue_bytes or self.conn.peer_closed or not getattr(protocol, "takes_views", False):
+        is_our_stream = getattr(protocol, "takes_views", False)
+        if not is_our_stream or self.conn.recv_queue_bytes or self.conn.peer_closed:
             return False
+
         reader = reader_of(protocol)
         return reader is None or not unread_bytes(reader)
 
@@ -505,7 +548,7 @@ class ConnectionDataPump:
 
     def _fail(self) -> None:
         if not self.lost:
-            self._hand_over(self.error() or os_error(errno.EPIPE))
+            self._close_connection(self.error() or os_error(errno.EPIPE))
 
     def _reset(self, error: BaseException | None) -> None:
         """Send the queued data that may be sent now, as a kernel would have done within `write`, and then
@@ -516,7 +559,7 @@ class ConnectionDataPump:
         self.conn.abort(now)
         self._finish(error)
 
-    def _hand_over(self, error: BaseException | None) -> None:
+    def _close_connection(self, error: BaseException | None) -> None:
         """Close the connection, and schedule `connection_lost(error)`.
 
         The stack goes on to send the queued data and then FIN. If SO_LINGER is 0, the connection is reset

@@ -17,7 +17,7 @@ from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.tls import TlsTimeouts, server_protocol
 from juneau.netstack.aio.transport import TcpTransport
 from juneau.netstack.aio.transport_socket import StackSocket, address, ip_text
-from juneau.netstack.types import ANY_IPV6, LOOPBACK_IPV6, Endpoint, Misuse, is_wildcard, parse_ip, unmap_ipv4
+from juneau.netstack.types import LOOPBACK_IPV6, Endpoint, Misuse, is_wildcard, parse_ip, unmap_ipv4
 
 if TYPE_CHECKING:
     from juneau.netstack.aio.driver import Driver
@@ -37,16 +37,24 @@ def local_endpoints(
     With `family`, they mean only its wildcard.
     Raises OSError EADDRNOTAVAIL for an address that the stack does not have.
     """
-    if host in (None, "") and family:
-        host = "::" if family == socket.AF_INET6 else "0.0.0.0"
-    if host in (None, "") and any(ip > LOOPBACK_IPV6 for ip in driver.stack.addresses):
-        return [Endpoint(ip, checked(port or 0)) for ip in (0, ANY_IPV6)]
-    if host is None or isinstance(host, str | IPv4Address | IPv6Address):
-        host = [host or ""]
+    hosts: Iterable[Host]
+    if host is None or host == "":
+        if family == socket.AF_INET6:
+            hosts = ["::"]
+        elif not family and any(ip > LOOPBACK_IPV6 for ip in driver.stack.addresses):
+            hosts = ["0.0.0.0", "::"]
+        else:
+            hosts = ["0.0.0.0"]
+    elif isinstance(host, str | IPv4Address | IPv6Address):
+        hosts = [host]
+    else:
+        hosts = host
+
     endpoints = []
-    for each in host:
-        check_family(each or "", family)
-        endpoints.append(endpoint_of(each or "", port or 0))
+    for local_host in hosts:
+        check_family(local_host or "", family)
+        endpoints.append(endpoint_of(local_host or "", port or 0))
+
     for endpoint in endpoints:
         if not is_wildcard(endpoint.ip) and not driver.stack.is_local(endpoint.ip):
             raise os_error(errno.EADDRNOTAVAIL, f"bind {endpoint}")
@@ -57,8 +65,8 @@ def check_family(host: Host, family: int) -> None:
     """Raise `socket.gaierror` if the IP address `host` is not of `family`, as `getaddrinfo` does. AF_UNSPEC
     allows every address, and the host "" fits every family.
     """
-    own = socket.AF_INET6 if ":" in str(host) else socket.AF_INET
-    if host != "" and family not in (socket.AF_UNSPEC, own):
+    host_family = socket.AF_INET6 if ":" in str(host) else socket.AF_INET
+    if host != "" and family not in (socket.AF_UNSPEC, host_family):
         raise socket.gaierror(socket.EAI_FAMILY, f"{host} is no address of the family {family!r}")
 
 
@@ -146,6 +154,8 @@ class _Acceptor:
             self._server.connect(conn)
             if not listener.queue:
                 return
+
+        # The stack sends no further event while the queue has connections.
         self._server.get_loop().call_soon(self.on_accepted)
 
 
@@ -155,13 +165,17 @@ def _with_port(driver: Driver, endpoint: Endpoint) -> Endpoint:
     """
     if endpoint.port:
         return endpoint
+
     tcp = driver.stack.tcp
-    taken = {listener.local.port for listener in tcp.listeners()}
+    taken_ports = {listener.local.port for listener in tcp.listeners()}
     for server in driver.resources:
-        if isinstance(server, Server):
-            taken.update(each.port for each in server._endpoints or ())
-    ports = range(tcp.settings.ephemeral_high, tcp.settings.ephemeral_low - 1, -1)
-    return Endpoint(endpoint.ip, next((port for port in ports if port not in taken), 0))
+        if isinstance(server, Server):  # it may have a port without listening yet
+            taken_ports.update(bound.port for bound in server._endpoints or ())
+
+    for port in range(tcp.settings.ephemeral_high, tcp.settings.ephemeral_low - 1, -1):
+        if port not in taken_ports:
+            return Endpoint(endpoint.ip, port)
+    return endpoint
 
 
 def listen(driver: Driver, endpoint: Endpoint, backlog: int, user: object) -> TcpListener:
@@ -184,7 +198,7 @@ class Server(asyncio.AbstractServer):
     def __init__(self, driver: Driver, endpoints: list[Endpoint], options: ServerOptions) -> None:
         self.driver = driver
         self._options = options
-        self._endpoints: list[Endpoint] | None = [_with_port(driver, each) for each in endpoints]
+        self._endpoints: list[Endpoint] | None = [_with_port(driver, endpoint) for endpoint in endpoints]
         self._given = {} if options.socket_options is None else options.socket_options
         self._acceptors: list[_Acceptor] = []
         self._transports: dict[TcpTransport, str] = {}
@@ -199,7 +213,9 @@ class Server(asyncio.AbstractServer):
     @property
     def sockets(self) -> tuple[StackSocket, ...]:
         endpoints = self._endpoints or ()
-        return tuple(StackSocket(socket.SOCK_STREAM, address(each), given=self._given) for each in endpoints)
+        return tuple(
+            StackSocket(socket.SOCK_STREAM, address(local), given=self._given) for local in endpoints
+        )
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self.driver.loop
@@ -229,6 +245,7 @@ class Server(asyncio.AbstractServer):
             return
         if self._endpoints is None:
             raise RuntimeError(f"server {self!r} is closed")
+
         self._serving = True
         try:
             for listener in self._open_listeners():
@@ -250,13 +267,16 @@ class Server(asyncio.AbstractServer):
         driver = self.driver
         local_ip, _, remote_ip, _ = conn.flow
         client = ip_text(remote_ip)
-        gate = options.gate
-        if gate is not None and not gate.enter(client):
+
+        limiter = options.gate
+        if limiter is not None and not limiter.enter(client):
             conn.abort(driver.clock())
             return
+
         on_peer = driver.on_peer
         if on_peer is not None:
             on_peer(remote_ip, local_ip, conn.path)
+
         try:
             factory = options.protocol_factory
             context = options.context
@@ -267,13 +287,17 @@ class Server(asyncio.AbstractServer):
             raise
         except BaseException as exc:  # noqa: BLE001 (whatever the application raises)
             conn.abort(driver.clock())
-            if gate is not None:
-                gate.leave(client)
+            if limiter is not None:
+                limiter.leave(client)
             message = "Error on transport creation for incoming connection"
             driver.loop.call_exception_handler({"message": message, "exception": exc, "server": self})
             return
-        inherited = dict(self._given) if self._given else None
-        transport = options.transport_class(driver, conn, protocol, options.extra, self, context, inherited)
+
+        # As on Linux, a connection inherits a copy of its listener's socket options.
+        socket_options = dict(self._given) if self._given else None
+        transport = options.transport_class(
+            driver, conn, protocol, options.extra, self, context, socket_options
+        )
         self._transports[transport] = client
 
     def detach(self, transport: TcpTransport) -> None:
@@ -281,20 +305,24 @@ class Server(asyncio.AbstractServer):
         if self._options.gate is not None:
             self._options.gate.leave(client)
         self.driver.on_closed()
+
         if not self._transports:
             self._transports = {}  # an emptied dict keeps its memory
-            if self._endpoints is None:
+            if self._endpoints is None:  # the server is closed, and this was its last connection
                 self.driver.resources.pop(self, None)
                 self._wake_waiters()
 
     def close(self) -> None:
         if self._endpoints is None:
-            return
+            return  # already closed
         self._endpoints = None
         self._stop_listening()
+
         if self._forever is not None and not self._forever.done():
             self._forever.cancel()
             self._forever = None
+
+        # With open connections, `detach` does this after the last one.
         if not self._transports:
             self.driver.resources.pop(self, None)
             self._wake_waiters()
@@ -327,6 +355,7 @@ class Server(asyncio.AbstractServer):
             raise RuntimeError(f"server {self!r} is already being awaited on serve_forever()")
         if self._endpoints is None:
             raise RuntimeError(f"server {self!r} is closed")
+
         self.listen()
         self._forever = self.driver.loop.create_future()
         try:

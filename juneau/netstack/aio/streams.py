@@ -42,17 +42,22 @@ class StreamReader(ReaderInternals):
     _pieces_bytes: int
 
     def __init__(self, limit: int = LIMIT, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        # asyncio's constructor handles the rare cases: an invalid limit, no loop, and debug mode.
         if limit <= 0 or loop is None or loop.get_debug():
             super().__init__(limit, loop)
             return
+
         # These are the steps of asyncio's constructor, without the cost of the property `_buffer`.
         self._limit = limit
         self._loop = loop
         self._gathered = bytearray()
         self._pieces = ()
         self._pieces_bytes = 0
-        self._eof = self._paused = False
-        self._waiter = self._exception = self._transport = None
+        self._eof = False
+        self._paused = False
+        self._waiter = None
+        self._exception = None
+        self._transport = None
 
     @property
     def _buffer(self) -> bytearray:
@@ -74,17 +79,24 @@ class StreamReader(ReaderInternals):
         size = len(data)
         if not size:
             return
+
+        # Large pieces are kept by reference. A small one is cheaper to copy, and a bytearray may change.
         pieces = self._pieces
-        is_copied = size < PIECE_BYTES or type(data) is bytearray
-        if is_copied and (not pieces or len(pieces[-1]) < PIECE_BYTES):
-            (self._buffer if pieces else self._gathered).extend(data)
+        must_copy = size < PIECE_BYTES or type(data) is bytearray
+        if must_copy and not pieces:
+            self._gathered.extend(data)
+        elif must_copy and pieces and len(pieces[-1]) < PIECE_BYTES:
+            self._buffer.extend(data)  # this property joins the pieces first, which keeps the order
         else:  # also a small piece behind a large one, which joining would copy a second time
             if not pieces:
                 pieces = self._pieces = []
-            pieces.append(bytes(data) if is_copied else data)
+            pieces.append(bytes(data) if must_copy else data)
             self._pieces_bytes += size
+
         if self._waiter is not None:
             self._wakeup_waiter()
+
+        # Flow control, with asyncio's threshold.
         if (
             not self._paused
             and self._pieces_bytes + len(self._gathered) > 2 * self._limit
@@ -101,16 +113,18 @@ class StreamReader(ReaderInternals):
         """Read a line as asyncio does, but with fewer calls if the line has arrived already."""
         if self._exception is None:
             buffer = self._buffer if self._pieces else self._gathered
-            end = buffer.find(b"\n") + 1
-            if 0 < end <= self._limit and not self._paused:
-                line = bytes(buffer[:end])
-                del buffer[:end]
+            line_bytes = buffer.find(b"\n") + 1  # 0 without a whole line
+            if 0 < line_bytes <= self._limit and not self._paused:
+                line = bytes(buffer[:line_bytes])
+                del buffer[:line_bytes]
                 return line
+
         return await super().readline()
 
     async def read(self, n: int = -1) -> bytes:
         if n <= 0 or self._exception is not None:
             return await super().read(n)
+
         if not self._pieces and not self._gathered and not self._eof:
             if self._paused or self._waiter is not None:
                 await self._wait_for_data("read")
@@ -120,11 +134,14 @@ class StreamReader(ReaderInternals):
                     await self._waiter
                 finally:
                     self._waiter = None
+
         if self._pieces or len(self._gathered) > n:
             data = self._take(n)
         else:
             data = bytes(self._gathered)
             self._gathered.clear()
+
+        # There is room again. Our own transport can refill it without waiting for the event loop.
         if self._paused and self._pieces_bytes + len(self._gathered) <= self._limit:
             self._maybe_resume_transport()
             read_ahead = getattr(self._transport, "read_ahead", None)
@@ -136,34 +153,41 @@ class StreamReader(ReaderInternals):
         """Remove and return the next `n` bytes, or all if there are fewer."""
         gathered = self._gathered
         pieces = self._pieces
+
+        # All data is in the pieces, and all of it is wanted.
         if not gathered and self._pieces_bytes <= n:
             self._pieces = ()
             self._pieces_bytes = 0
             return bytes(pieces[0]) if len(pieces) == 1 else b"".join(pieces)
+
+        # The copied data, which is the oldest, is enough.
         if not pieces or len(gathered) >= n:
             data = bytes(memoryview(gathered)[:n])
             del gathered[:n]
             return data
+
+        # Otherwise take the copied data, and then pieces. The last one may have to be split.
         parts: list[Buffer] = []
-        left = n
+        missing_bytes = n
         if gathered:
             parts.append(bytes(gathered))
-            left -= len(gathered)
+            missing_bytes -= len(gathered)
             gathered.clear()
-        if left > self._pieces_bytes:
-            left = self._pieces_bytes
-        self._pieces_bytes -= left
-        while left:
-            first = pieces[0]
-            size = len(first)
-            if size > left:
-                view = first if type(first) is memoryview else memoryview(first)
-                parts.append(view[:left])
-                pieces[0] = view[left:]
+        if missing_bytes > self._pieces_bytes:
+            missing_bytes = self._pieces_bytes
+        self._pieces_bytes -= missing_bytes
+
+        while missing_bytes:
+            piece = pieces[0]
+            size = len(piece)
+            if size > missing_bytes:
+                view = piece if type(piece) is memoryview else memoryview(piece)
+                parts.append(view[:missing_bytes])
+                pieces[0] = view[missing_bytes:]
                 break
-            parts.append(first)
+            parts.append(piece)
             del pieces[0]
-            left -= size
+            missing_bytes -= size
         return b"".join(parts)
 
     def _maybe_resume_transport(self) -> None:
@@ -216,9 +240,12 @@ class StreamWriter(WriterInternals):
         """
         protocol: StreamProtocol = self._protocol
         await self.drain()
+
+        # A client need not wait for this call, so its ClientHello may be in the reader already.
         received = b""
-        if protocol.server_side and self._reader is not None:  # the client has not waited for this call
+        if protocol.server_side and self._reader is not None:
             received = take_unread(self._reader)
+
         transport = await start_tls(
             self._transport,
             protocol,
@@ -256,8 +283,12 @@ class StreamProtocol(ProtocolInternals):
         self._loop = loop if loop is not None else asyncio.get_running_loop()
         self._drain_waiters = []
         self._stream_reader_wr = ref(reader)
-        self._paused = self._connection_lost = self._over_ssl = self.server_side = False
+        self._paused = False
+        self._connection_lost = False
+        self._over_ssl = False
         self._transport = None
+
+        self.server_side = False
         self._held: asyncio.StreamReader | None = None
         self._lost_by: Exception | None = None
         if handler is not None:
@@ -284,14 +315,19 @@ class StreamProtocol(ProtocolInternals):
         asyncio's method would create its own writer, whose `__del__` closes the transport in Python 3.13.
         """
         self._transport = transport
-        if not hasattr(transport, "read_ahead"):  # a plain TcpTransport has it
+        is_plain_tcp = hasattr(transport, "read_ahead")  # cheaper than `get_extra_info`
+        if not is_plain_tcp:
             self._over_ssl = transport.get_extra_info("sslcontext") is not None
+
         reader = None if self._stream_reader_wr is None else self._stream_reader_wr()
-        if reader is not None:
-            reader.set_transport(transport)
-            if self._held is not None:
-                self._held = None
-                self.started(reader, StreamWriter(transport, self, reader, self._loop))
+        if reader is None:
+            return
+        reader.set_transport(transport)
+
+        if self._held is not None:  # only on a server
+            self._held = None  # the writer keeps the reader alive from now on
+            writer = StreamWriter(transport, self, reader, self._loop)
+            self.started(reader, writer)
 
     def started(self, reader: asyncio.StreamReader, writer: StreamWriter) -> None:
         """Call the handler for a new connection of a server. If it is `async`, run it in a task."""
@@ -314,17 +350,22 @@ class StreamProtocol(ProtocolInternals):
     def connection_lost(self, exc: Exception | None) -> None:
         self._connection_lost = True
         self._lost_by = exc
+
         reader = None if self._stream_reader_wr is None else self._stream_reader_wr()
         if reader is not None:
             if exc is None:
                 reader.feed_eof()
             else:
                 reader.set_exception(exc)
+
+        # Wake the tasks in `wait_closed` and `drain`.
         if self._closed is not None:
             self._end(self._closed)
         for waiter in self._drain_waiters:
             self._end(waiter)
-        self._stream_reader_wr = self._transport = None
+
+        self._stream_reader_wr = None
+        self._transport = None
 
     def _end(self, waiter: asyncio.Future[None]) -> None:
         """Complete `waiter` with the error that has ended the connection, or with None."""
@@ -345,6 +386,7 @@ class StreamProtocol(ProtocolInternals):
     def _handler_done(self, task: asyncio.Task[None]) -> None:
         self._task = None
         transport = self._transport
+
         exc = None if task.cancelled() else task.exception()
         if exc is not None:
             context = {
@@ -355,6 +397,8 @@ class StreamProtocol(ProtocolInternals):
                 "task": task,
             }
             self._loop.call_exception_handler(context)
+
+        # A handler that returns normally may have passed its connection on, so that stays open.
         if transport is not None and (exc is not None or task.cancelled()):
             transport.close()
 

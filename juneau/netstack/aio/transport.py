@@ -56,8 +56,10 @@ class TcpTransport(TransportInternals):
         options: OptionValues | None = None,
         waiter: asyncio.Future[None] | None = None,
     ) -> None:
-        self._extra = _NO_EXTRA  # this and the next line replace the constructors of the base classes
+        # These two lines replace the constructors of the base classes.
+        self._extra = _NO_EXTRA
         self._loop = driver.loop
+
         self._driver = driver
         self._info = extra
         self._server = server
@@ -65,6 +67,8 @@ class TcpTransport(TransportInternals):
         self._options = options
         if options:
             apply_options(driver, conn, options)
+
+        # The driver closes its resources when it ends. An accepted connection is closed through its server.
         if server is None:
             driver.resources[self] = None
         self._pump.start(waiter)
@@ -139,13 +143,14 @@ class TcpTransport(TransportInternals):
         If that limit is reached, reset the connection and return False. A limit of 0 admits every connection.
         """
         stack = self._driver.stack
-        counted = self._driver.tls_transports
+        tls_transports = self._driver.tls_transports
         limit = stack.limits.tls_connections
         if not limit or self._pump.lost:
             return True
-        if len(counted) < limit:
-            counted.add(self)
+        if len(tls_transports) < limit:
+            tls_transports.add(self)
             return True
+
         stack.counters.add("tcp.tls_limit")
         error = os_error(errno.ENOBUFS, f"start TLS: the limit of {limit} TLS connections is reached")
         self._pump.abort(error, sends_fin=False)
@@ -200,10 +205,11 @@ class TcpTransport(TransportInternals):
                 raise TypeError(f"item {index}: expected a bytes-like object, {type(piece).__name__} found")
         if self._pump.eof_written:
             raise RuntimeError(_AFTER_EOF)
-        size = sum(map(len, pieces))
-        if not size:
+
+        total_bytes = sum(map(len, pieces))
+        if not total_bytes:
             return
-        if size < SMALL_PIECE * len(pieces):
+        if total_bytes < SMALL_PIECE * len(pieces):
             self._pump.send(b"".join(pieces))
         else:
             self._pump.send_all(pieces)
@@ -222,13 +228,15 @@ class TcpTransport(TransportInternals):
     def abort(self) -> None:
         """Drop the write buffer, deliver the send buffer, and then reset the connection.
 
-        If the protocol has turned off the write buffer with a high-water mark of 0, as anyio does, and
-        nothing waits in it, the connection ends with FIN instead. For such a protocol `close` has nothing to
-        wait for, so `abort` is a normal way to close. This exception does not apply to asyncio's streams.
+        It ends with FIN instead if the protocol has no write buffer to drop, because its high-water mark is
+        0. This does not apply to asyncio's streams.
         """
         pump = self._pump
+
+        # For such a protocol, as anyio's, `close` has nothing to wait for. So `abort` is its normal close.
         is_unbuffered = not pump.high_water and not isinstance(pump.protocol, asyncio.StreamReaderProtocol)
-        pump.abort(None, sends_fin=pump.is_like_kernel or (is_unbuffered and not pump.buffered()))
+        sends_fin = pump.is_like_kernel or (is_unbuffered and not pump.buffered())
+        pump.abort(None, sends_fin=sends_fin)
 
     def reset(self) -> None:
         """Drop the write buffer, deliver the send buffer, and reset the connection, with any protocol."""

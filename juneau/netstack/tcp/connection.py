@@ -85,6 +85,7 @@ class TcpConnection:
     ) -> None:
         layer = env  # the argument keeps its released name
         settings = layer.settings
+
         # Applications may set the first two of these fields, and read the others without an underscore.
         self.user: object = None
         self.want_writable = False
@@ -101,9 +102,10 @@ class TcpConnection:
         self.peer_mss = 0
         self.in_ready_queue = False
         """Whether the connection is in the stack's ready queue, where it waits for its turn to send."""
-        self._client = layer._join(flow[2])
+
+        self._client = layer._join(flow.remote_ip)
         self.snd = Sender(hs.iss, settings)
-        self.rcv = Receiver(layer._rules if flow[0] <= MAX_IPV4 else layer._rules_ipv6, self._client)
+        self.rcv = Receiver(layer._rules if flow.local_ip <= MAX_IPV4 else layer._rules_ipv6, self._client)
 
         self._layer = layer
         self._accepted = state is not SYN_RECEIVED
@@ -117,6 +119,7 @@ class TcpConnection:
 
         Heap entries with another time are stale. Only the heap changes it.
         """
+
         self._ts = hs.ts
         self._builder = builder or layer._new_builder(flow, hs.ts)
         self._hs: Handshake | None = hs
@@ -124,6 +127,7 @@ class TcpConnection:
         self._ecn_ok = False
         self._ece_now = False
         self._syn_now = False
+
         self._soft_error: CloseReason | None = None
         """UNREACHABLE once an ICMP error has arrived that did not end the connection, and otherwise None.
 
@@ -141,9 +145,12 @@ class TcpConnection:
         They may from ESTABLISHED until the connection ends, unless it uses ECN or has a FIN that arrived out
         of order.
         """
+
+        # The idle timer, for keepalive or FIN-WAIT-2
         self._watch = NO_IDLE_TIMER
         self._watch_at: Micros = NEVER
         self._keep_probes = 0
+
         self._resize_at: Micros = NEVER
         """The time at which to try larger segments again after the path MTU was lowered, or NEVER."""
         self._fallback: MtuFallback | None = None
@@ -175,7 +182,10 @@ class TcpConnection:
         layer = self._layer
         if self.state not in CAN_SEND or snd.fin:
             raise Misuse(f"send on {self}: the sending half is closed ({self.state.name})")
-        layer._update(self, snd.write(data, push), self.state >= SYNCHRONIZED)
+
+        queued_bytes = snd.write(data, push)
+        may_transmit = self.state >= SYNCHRONIZED  # otherwise the data waits for the handshake
+        layer._update(self, queued_bytes, may_transmit)
         if self._client.send_queue_bytes > LONG_QUEUE_BYTES:
             layer._enforce_quota(self)
 
@@ -220,6 +230,8 @@ class TcpConnection:
         data = rcv.take(limit)
         if rcv.buf < rcv.rules.max_buf:
             rcv.grow(self._layer.now, self.snd.rtt.min_rtt)
+
+        # The read may have opened the window enough for an update.
         if rcv.ack_now and not self.in_ready_queue and self.state >= SYNCHRONIZED:
             self._layer._ready(self)
         return data
@@ -264,16 +276,19 @@ class TcpConnection:
             return
         self.detached = True
         self.want_writable = False
+
         if self.state is SYN_SENT:
             transitions.finish(self, CloseReason.ABORTED)
         elif self.state is CLOSED or self.state is TIME_WAIT:
             transitions.release(self)  # unread data would count against the limit of the whole stack for ever
         elif self.rcv.chunks.size and self._layer.settings.rst_on_unread_close:
+            # A FIN would tell the peer that all its data was read (RFC 2525 2.17).
             self.flush(now)
             self.abort(now)
         else:
             self.shutdown(now)
             if self.state is FIN_WAIT_2:
+                # Without a timer, a peer that never closes would keep the connection for ever.
                 transitions.watch(self, IdleTimer.FIN_WAIT_2, now + self._layer.settings.fin_wait_2)
 
     def flush(self, now: Micros) -> None:
@@ -297,7 +312,8 @@ class TcpConnection:
         later.
         """
         if SYNCHRONIZED <= self.state < TIME_WAIT:
-            self._layer._update(self, -self.snd.truncate(keep, keeps_fin=keeps_fin), True)
+            dropped_bytes = self.snd.truncate(keep, keeps_fin=keeps_fin)
+            self._layer._update(self, -dropped_bytes, ready=True)
 
     def abort(self, now: Micros) -> None:
         """End the connection at once and drop all data. As after `close`, the application gets no more
@@ -343,6 +359,7 @@ class TcpConnection:
         """
         idle = to_micros(idle_s, "set_keepalive: idle_s") or idle
         interval = to_micros(interval_s, "set_keepalive: interval_s") or interval
+
         old = self.keepalive
         self.keepalive = Keepalive(on, idle or old.idle, interval or old.interval, probes or old.probes)
         if self.state >= SYNCHRONIZED:

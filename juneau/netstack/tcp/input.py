@@ -57,29 +57,36 @@ def receive_predicted(
     layer = conn._layer
     ts = conn._ts
     memory = layer._memory
-    nxt = rcv.nxt
-    una = snd.una
+
+    rcv_nxt = rcv.nxt
+    snd_una = snd.una
     size = len(payload)
-    length = size + fin  # SEG.LEN
-    acked = (ack - una) & MASK
-    if (
-        (seq - nxt) & MASK  # it does not begin at RCV.NXT
-        or acked > snd.nxt - una  # its ACK is old, or for data that was never sent
-        or not (length or acked)  # it is a duplicate ACK or a window update
-        or (
-            length
-            and (
-                length > rcv.adv - nxt  # it exceeds the window
-                or (memory.held + size > memory.plenty and size > rcv.memory.room)  # memory is short
-                or conn.state is not ESTABLISHED
-            )
-        )
-        or rcv.ooo.size  # it may fill a gap
-        # the last two checks change fields, but only as `receive` does too
-        or (ts.on and ts_val != ts.recent and not ts.accepts_next(ts_val, rcv.last_ack >= nxt, now))
-        or not snd.on_header(nxt, una + acked, window, now)
-    ):
+    seg_len = size + fin
+    acked = (ack - snd_una) & MASK
+
+    if (seq - rcv_nxt) & MASK:
+        return False  # it does not begin at RCV.NXT
+    if acked > snd.nxt - snd_una:
+        return False  # its ACK is old, or for data that was never sent
+    if seg_len:
+        if seg_len > rcv.adv - rcv_nxt:
+            return False  # it exceeds the window
+        if memory.held + size > memory.plenty and size > rcv.memory.room:
+            return False  # memory is short
+        if conn.state is not ESTABLISHED:
+            return False
+    elif not acked:
+        return False  # it is a duplicate ACK or a window update
+    if rcv.ooo.size:
+        return False  # it may fill a gap
+
+    # These two checks come last because they change fields, though only as `receive` does too.
+    if ts.on and ts_val != ts.recent and not ts.accepts_next(ts_val, rcv.last_ack >= rcv_nxt, now):
         return False
+    if not snd.on_header(rcv_nxt, snd_una + acked, window, now):
+        return False
+
+    # The segment is accepted. Tell the application about free space, new data and EOF.
     conn.path = path
     conn._segs_in += 1
     conn._last_segment_at = now
@@ -93,13 +100,18 @@ def receive_predicted(
             layer.events.append(new_tuple(Readable, (conn,)))
     if fin:
         transitions.take_fin(conn, now)
-    end = snd.queue.end
-    fin_acked = acked > 0 and snd.una > end
+
+    queue_end = snd.queue.end
+    fin_acked = acked > 0 and snd.una > queue_end
     if fin_acked:
         acked -= 1  # the FIN has a sequence number, but is not in the send queue
-    ready = rcv.ack_now or end > snd.nxt or (snd.fin and end == snd.nxt)
-    if acked or (ready and not (conn.in_ready_queue and layer.has_urgent_ack)):
-        layer._update(conn, -acked, ready, rcv.unacked >= rcv.ack_threshold)
+
+    # Release the acknowledged bytes, and queue the connection if an ACK, data or our FIN is due.
+    must_send = rcv.ack_now or queue_end > snd.nxt or (snd.fin and queue_end == snd.nxt)
+    if acked or (must_send and not (conn.in_ready_queue and layer.has_urgent_ack)):
+        is_ack_urgent = rcv.unacked >= rcv.ack_threshold
+        layer._update(conn, -acked, must_send, is_ack_urgent)
+
     if fin_acked:
         transitions.on_fin_acked(conn, now)
     elif snd.timer_at < conn._heap_at or rcv.ack_at < conn._heap_at or conn.user_timeout:
@@ -108,18 +120,22 @@ def receive_predicted(
 
 
 def receive(conn: TcpConnection, seg: Segment, now: Micros) -> None:
+    """Process any segment of a connection, and queue the connection if it has something to send then."""
     conn._segs_in += 1
     conn._last_segment_at = now
+
     if conn.state is SYN_SENT:
         _in_syn_sent(conn, seg, now)
     elif conn.state is not CLOSED:
         _in_other_states(conn, seg, now)
     if conn.state is CLOSED or conn.state is TIME_WAIT:
         return
+
     rcv = conn.rcv
     snd = conn.snd
     if rcv.ack_now or conn._syn_now or snd.board.lost or snd.has_unsent():
-        conn._layer._update(conn, 0, True, rcv.unacked >= rcv.ack_threshold or rcv.ooo.size > 0)
+        is_ack_urgent = rcv.unacked >= rcv.ack_threshold or rcv.ooo.size > 0  # RFC 5681 4.2
+        conn._layer._update(conn, 0, True, is_ack_urgent)
     conn._rearm()
 
 
@@ -127,48 +143,59 @@ def receive(conn: TcpConnection, seg: Segment, now: Micros) -> None:
 
 
 def _in_syn_sent(conn: TcpConnection, seg: Segment, now: Micros) -> None:
+    """Process the reply to our SYN, in the steps of RFC 9293 3.10.7.3."""
     snd = conn.snd
-    hs = conn._hs
+    handshake = conn._hs
     settings = conn._layer.settings
-    assert hs is not None
+    assert handshake is not None
     seg.extend(seg.seq, snd.una)
+
+    # First step: an ACK of anything but our SYN belongs to an earlier connection.
     has_ack = bool(seg.flags & ACK)
-    if has_ack and not snd.una < seg.ack <= snd.nxt:  # first step
+    if has_ack and not snd.una < seg.ack <= snd.nxt:
         conn._layer._reset_for(conn.flow, seg)
         return
-    if seg.flags & RST:  # second step
+
+    # Second step: only its ACK proves that a RST answers our SYN.
+    if seg.flags & RST:
         if has_ack:
             transitions.finish(conn, CloseReason.REFUSED)
         return
-    # The fifth step (drop a segment without SYN) comes first: all below is the fourth, for segments
-    # with SYN.
+
+    # Fifth step, taken early: all below is the fourth, which needs a SYN.
     if not seg.flags & SYN or (seg.flags & FIN and settings.drop_syn_fin):
         return
-    ecn = settings.ecn == "active" and seg.flags & (ECE | CWR) == ECE
-    hs.negotiate(seg.seq, seg.options, ecn, now)
-    transitions.on_syn(conn, hs)
+
+    uses_ecn = settings.ecn == "active" and seg.flags & (ECE | CWR) == ECE
+    handshake.negotiate(seg.seq, seg.options, uses_ecn, now)
+    transitions.on_syn(conn, handshake)
     conn.path = seg.path
+
+    # A simultaneous open: the two SYNs have crossed, so we answer with a SYN-ACK.
     if not has_ack:
         transitions.move(conn, Cause.SYN)
         conn._syn_now = True
         snd.on_simultaneous_open()
         return
+
     _syn_acknowledged(conn, seg, now)
     conn.rcv.request_ack()
+
+    # A SYN-ACK may carry data, and even a FIN.
     seg.strip_syn()
-    if _text(conn, seg, now):
-        _fin(conn, seg, now)
+    if _process_data(conn, seg, now):
+        _process_fin(conn, seg, now)
 
 
 def _syn_acknowledged(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     """Enter ESTABLISHED from SYN-SENT or SYN-RECEIVED, because `seg` acknowledges our SYN."""
     snd = conn.snd
-    hs = conn._hs
-    assert hs is not None
-    shift = 0 if seg.flags & SYN else hs.snd_wscale  # the window of a SYN is never scaled (RFC 7323 2.2)
-    transitions.establish(
-        conn, seg.window << shift, seg.seq, now, rtt=snd.syn_rtt(now), syn_lost=snd.retries > 0
-    )
+    handshake = conn._hs
+    assert handshake is not None
+
+    # The window of a SYN is never scaled (RFC 7323 2.2).
+    window = seg.window if seg.flags & SYN else seg.window << handshake.snd_wscale
+    transitions.establish(conn, window, seg.seq, now, rtt=snd.syn_rtt(now), syn_lost=snd.retries > 0)
     if not conn.detached:
         conn._layer.events.append(Connected(conn))
 
@@ -177,14 +204,19 @@ def _syn_acknowledged(conn: TcpConnection, seg: Segment, now: Micros) -> None:
 
 
 def _in_other_states(conn: TcpConnection, seg: Segment, now: Micros) -> None:
+    """Process a segment in SYN-RECEIVED or a later state, in the steps of RFC 9293 3.10.7.4."""
     rcv = conn.rcv
     seg.extend(rcv.nxt, conn.snd.una)
+
+    # The peer repeats the SYN that we have already processed.
     if conn.state is SYN_RECEIVED and seg.flags & SYN and seg.seq == rcv.nxt - 1:
         if not seg.flags & (ACK | RST):  # retransmitted: our SYN-ACK was lost or delayed
             conn._syn_now = True
             return
         seg.strip_syn()  # a simultaneous open: the SYN was processed, so the SYN-ACK counts as an ACK
         rcv.request_ack()
+
+    # Steps one to five. A check that fails has also sent the reply, if one is due.
     if not (
         _check_timestamp(conn, seg, now)
         and _check_sequence(conn, seg, now)
@@ -193,12 +225,15 @@ def _in_other_states(conn: TcpConnection, seg: Segment, now: Micros) -> None:
         and _check_ack(conn, seg, now)
     ):
         return
+
+    # Only now, so that a forged segment changes neither TS.Recent (RFC 7323 4.3) nor the path.
     if seg.ts_val >= 0 and conn._ts.on and seg.seq <= rcv.last_ack:
-        conn._ts.update(seg.ts_val, now)  # RFC 7323 4.3; a forged ACK was dropped above
+        conn._ts.update(seg.ts_val, now)
     conn.path = seg.path
+
     # The sixth step, URG, has nothing to do: urgent data stays in the stream (RFC 6093).
-    if _text(conn, seg, now):
-        _fin(conn, seg, now)
+    if _process_data(conn, seg, now):
+        _process_fin(conn, seg, now)
 
 
 def _check_timestamp(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
@@ -209,11 +244,13 @@ def _check_timestamp(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     """
     if not conn._ts.on or seg.flags & RST:
         return True
-    if seg.ts_val < 0:
+
+    if seg.ts_val < 0:  # it has no timestamp
         if conn._layer.settings.tolerate_missing_timestamps:
             return True
         conn._layer.counters.drop("tcp.drop.no_timestamp")
         return False
+
     if conn._ts.rejects(seg.ts_val, now):
         conn._layer.counters.drop("tcp.drop.paws")
         _ack_unacceptable(conn, seg, now)
@@ -231,13 +268,15 @@ def _check_sequence(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     length = seg.length
     if rcv.acceptable(seg.seq, length):
         return True
+
     conn._layer.counters.drop("tcp.drop.out_of_window")
     if seg.flags & RST:
         return False
+
     if length and _is_duplicate(conn, seg):
         conn.path = seg.path  # our ACK was lost, perhaps because the path has changed
     if seg.payload:
-        rcv.on_duplicate(seg.seq, seg.seq + len(seg.payload))
+        rcv.on_duplicate(seg.seq, seg.seq + len(seg.payload))  # for D-SACK (RFC 2883)
     _ack_unacceptable(conn, seg, now)
     return False
 
@@ -278,9 +317,11 @@ def _check_rst(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     if seg.seq != conn.rcv.nxt and conn._layer.settings.challenge_rst:
         _challenge(conn, seg, now)
         return False
+
     if conn.state is SYN_RECEIVED:
         transitions.finish(conn, CloseReason.REFUSED)
     elif conn.state in (CLOSING, LAST_ACK) and conn.snd.una >= conn.snd.queue.end:
+        # Both sides have closed and all our data is acknowledged, so nothing is lost.
         transitions.finish(conn, CloseReason.NORMAL)
     else:
         transitions.finish(conn, CloseReason.RESET)
@@ -295,6 +336,7 @@ def _check_syn(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     """
     if not seg.flags & SYN:
         return True
+
     if conn._layer.settings.challenge_syn:
         _challenge(conn, seg, now)
     else:
@@ -307,35 +349,44 @@ def _check_ack(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     """Check and process the ACK (the fifth step). Return whether to go on with the segment."""
     if not seg.flags & ACK:
         return False
+
     snd = conn.snd
     if conn.state is SYN_RECEIVED:
-        if not snd.una < seg.ack <= snd.nxt:
+        acknowledges_syn = snd.una < seg.ack <= snd.nxt
+        if not acknowledges_syn:
             conn._layer._reset_for(conn.flow, seg)
             return False
         _syn_acknowledged(conn, seg, now)
         return True
-    if seg.ack > snd.nxt or seg.ack < snd.una - max(snd.max_wnd, 1):  # RFC 5961 5.2
+
+    # An ACK of unsent data, or one that is older than the largest window, may be forged (RFC 5961 5.2).
+    if seg.ack > snd.nxt:
         conn._layer.counters.drop("tcp.drop.unacceptable_ack")
-        if seg.ack > snd.nxt:
-            _ack_unacceptable(conn, seg, now)
-        else:
-            _challenge(conn, seg, now)
+        _ack_unacceptable(conn, seg, now)
         return False
+    if seg.ack < snd.una - max(snd.max_wnd, 1):
+        conn._layer.counters.drop("tcp.drop.unacceptable_ack")
+        _challenge(conn, seg, now)
+        return False
+
     if conn._ecn_ok and seg.ack >= snd.una:
-        _ecn(conn, seg, now)
+        _process_ecn(conn, seg, now)
+
     acked = snd.receive(seg, conn._ts, now)
     if acked:
         fin_acked = snd.una > snd.queue.end
         if fin_acked:
             acked -= 1  # the FIN has a sequence number, but is not in the send queue
-        conn._layer._update(conn, -acked)
+        conn._layer._update(conn, -acked)  # these bytes no longer count towards the quota
         transitions.notify_writable(conn)
         if fin_acked:
             transitions.on_fin_acked(conn, now)
+
+    # The ACK of our FIN may have ended the connection.
     return conn.state is not CLOSED and conn.state is not TIME_WAIT
 
 
-def _ecn(conn: TcpConnection, seg: Segment, now: Micros) -> None:
+def _process_ecn(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     """Process ECE, CWR and the CE mark (RFC 3168 6.1.2, 6.1.3)."""
     if seg.flags & ECE:
         conn.snd.on_ecn_echo(now)
@@ -346,7 +397,7 @@ def _ecn(conn: TcpConnection, seg: Segment, now: Micros) -> None:
         conn.rcv.request_ack()
 
 
-def _text(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
+def _process_data(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     """Process the segment's data (the seventh step). Return whether to go on to its FIN.
 
     The result is False if the memory limits cut the data short, or if new data arrives after the application
@@ -354,25 +405,30 @@ def _text(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     """
     if not seg.payload or conn.state not in CAN_RECEIVE:
         return True
+
     rcv = conn.rcv
     layer = conn._layer
     if conn.detached and seg.seq + len(seg.payload) > rcv.nxt:
-        layer.counters.add("tcp.data_after_close")  # RFC 9293 3.10.7.4, RFC 2525 2.17
+        # The peer must learn that nobody will read this (RFC 9293 3.10.7.4, RFC 2525 2.17).
+        layer.counters.add("tcp.data_after_close")
         conn.flush(now)
         layer._reset_for(conn.flow, seg)  # RST with SEQ=SEG.ACK: valid even if our FIN was lost
         transitions.finish(conn, CloseReason.RESET)
         return False
-    text = seg.payload
-    if len(text) > rcv.memory.gap_room:
-        text = _within_limit(conn, seg)
-        if not text:
+
+    data = seg.payload
+    if len(data) > rcv.memory.gap_room:
+        data = _within_limit(conn, seg)
+        if not data:
             return False
+
     if seg.seq != rcv.nxt:
         layer.counters.add("tcp.out_of_order")
-    if rcv.on_text(seg.seq, text, now):
+    is_readable = rcv.on_text(seg.seq, data, now)
+    if is_readable:
         conn._data_at = now
         transitions.notify_readable(conn)
-    return len(text) == len(seg.payload)
+    return len(data) == len(seg.payload)
 
 
 def _within_limit(conn: TcpConnection, seg: Segment) -> Buffer:
@@ -385,28 +441,35 @@ def _within_limit(conn: TcpConnection, seg: Segment) -> Buffer:
     rcv = conn.rcv
     counters = conn._layer.counters
     memory = conn.rcv.memory
-    text = seg.payload
-    new = min(seg.seq + len(text), rcv.adv) - max(seg.seq, rcv.nxt)
-    if new <= 0:
-        return text  # no new data: a duplicate or a window probe, which needs an ACK
+    data = seg.payload
+
+    # Only the part inside the receive window needs memory.
+    new_bytes = min(seg.seq + len(data), rcv.adv) - max(seg.seq, rcv.nxt)
+    if new_bytes <= 0:
+        return data  # no new data: a duplicate or a window probe, which needs an ACK
+
+    # Out-of-order data is kept whole or not at all.
     if seg.seq > rcv.nxt:
-        if new > memory.gap_room:
+        if new_bytes > memory.gap_room:
             counters.drop("tcp.drop.buffer_limit")
-            return text[:0]
-        return text
+            return data[:0]
+        return data
+
     space = memory.room_for(rcv.chunks.size)
-    if new > space and rcv.ooo:
-        rcv.drop_out_of_order(new - space)
+    if new_bytes > space and rcv.ooo:
+        rcv.drop_out_of_order(new_bytes - space)
         space = memory.room_for(rcv.chunks.size)
-    if new <= space:
-        return text
+    if new_bytes <= space:
+        return data
+
     counters.drop("tcp.drop.buffer_limit")
     if space:
         rcv.request_ack()
-    return text[: max(rcv.nxt - seg.seq, 0) + space]
+    duplicate_bytes = max(rcv.nxt - seg.seq, 0)
+    return data[: duplicate_bytes + space]
 
 
-def _fin(conn: TcpConnection, seg: Segment, now: Micros) -> None:
+def _process_fin(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     """Record a FIN (the eighth step), and process it once all data before it has arrived."""
     rcv = conn.rcv
     if seg.flags & FIN and rcv.on_fin(seg.seq + len(seg.payload)):

@@ -47,7 +47,7 @@ class SynQueue:
     def on_removed(self) -> None:
         self.count -= 1
 
-    def send_cookie(self, flow: FourTuple, seg: Segment, hs: Handshake, now: Micros) -> None:
+    def send_cookie(self, flow: FourTuple, seg: Segment, handshake: Handshake, now: Micros) -> None:
         """Reply to a SYN with a SYN cookie, because `Limits.half_open` is reached.
 
         If `TcpSettings.syn_cookies` is off, the SYN is dropped instead.
@@ -56,35 +56,43 @@ class SynQueue:
         if not layer.settings.syn_cookies:
             layer.counters.drop("tcp.drop.syn_queue_full")
             return
+
         layer.counters.add("tcp.syn_cookies_sent")
         self._cookies_until = now + cookies.LIFETIME  # no cookie is accepted after that
-        hs.use_cookie(self._cookies.make(flow, seg.seq, hs.peer_mss, now))
-        ts_val = cookies.pack_options(
-            hs.ts.value(now), seg.options.wscale if hs.wscale_ok else None, hs.sack, hs.ecn
-        )
-        builder = layer._new_builder(flow, hs.ts)
-        layer._reply(syn_ack(layer, builder, seg.path, hs, ts_val, now))
+        handshake.use_cookie(self._cookies.make(flow, seg.seq, handshake.peer_mss, now))
+
+        # The cookie has no room for these options. They go into our timestamp, which the peer echoes.
+        wscale = seg.options.wscale if handshake.wscale_ok else None
+        ts_val = cookies.pack_options(handshake.ts.value(now), wscale, handshake.sack, handshake.ecn)
+
+        builder = layer._new_builder(flow, handshake.ts)
+        layer._reply(syn_ack(layer, builder, seg.path, handshake, ts_val, now))
 
     def read_cookie(self, flow: FourTuple, seg: Segment, now: Micros) -> Handshake | None:
         """Return the handshake that `seg` completes, None if it acknowledges no valid cookie."""
         if seg.flags & SYN or now >= self._cookies_until:
             return None
+
+        # The cookie was our ISN. Each side's SYN has taken one sequence number.
         layer = self._layer
-        irs = low(seg.seq - 1)
+        peer_isn = low(seg.seq - 1)
         cookie = low(seg.ack - 1)
-        mss = self._cookies.check(flow, irs, cookie, now)
+        mss = self._cookies.check(flow, peer_isn, cookie, now)
         if mss is None:
             return None
-        hs = layer._new_handshake(flow, now)
-        if seg.ts_val >= 0 and hs.ts.on:
+
+        # The other options of the SYN survive only in the echo of our timestamp.
+        handshake = layer._new_handshake(flow, now)
+        if seg.ts_val >= 0 and handshake.ts.on:
             wscale, sack, ecn = cookies.unpack_options(seg.ts_ecr)
-            theirs = tcp.Options(mss, wscale, sack, (seg.ts_val, 0))
+            peer_options = tcp.Options(mss, wscale, sack, (seg.ts_val, 0))
         else:
             ecn = False
-            theirs = tcp.Options(mss, None, False, None)
-        hs.negotiate(irs, theirs, ecn and layer.settings.ecn != "off", now)
-        hs.use_cookie(cookie)
-        return hs
+            peer_options = tcp.Options(mss, None, False, None)
+
+        handshake.negotiate(peer_isn, peer_options, ecn and layer.settings.ecn != "off", now)
+        handshake.use_cookie(cookie)
+        return handshake
 
 
 class TcpListener:
@@ -123,36 +131,43 @@ class TcpListener:
         """
         flags = seg.flags
         layer = self._layer
+
         if flags & RST:  # first step
             layer.counters.drop("tcp.drop.stray_reset")
         elif flags & ACK:  # second step
-            hs = self._half_open.read_cookie(flow, seg, now)
-            if hs is None:
+            # Without a half-open connection, an ACK is valid only if it returns a SYN cookie.
+            handshake = self._half_open.read_cookie(flow, seg, now)
+            if handshake is None:
                 layer._reset_for(flow, seg)
             elif self._has_room(flow):
                 layer.counters.add("tcp.syn_cookies_accepted")
-                builder = layer._new_builder(flow, hs.ts)
-                self._complete(flow, hs, builder, seg, now, rtt=-1, syn_lost=False)
+                builder = layer._new_builder(flow, handshake.ts)
+                self._complete(flow, handshake, builder, seg, now, rtt=-1, syn_lost=False)
         elif flags & SYN and not (flags & FIN and layer.settings.drop_syn_fin):  # third step
             self._on_syn(flow, seg, now, after)
         else:
             layer.counters.drop("tcp.drop.no_syn")
 
     def _on_syn(self, flow: FourTuple, seg: Segment, now: Micros, after: int | None) -> None:
+        """Answer a SYN from a new half-open connection, or with a SYN cookie if there are too many."""
         if not self._has_room(flow):
             return
-        layer = self._layer
+
         # The flow is rebuilt from the listener's int objects, which saves memory for each connection.
         local = self.local
         local_ip = local.ip if local.ip == flow.local_ip else flow.local_ip
         flow = new_tuple(FourTuple, (local_ip, local.port, flow.remote_ip, flow.remote_port))
-        hs = layer._answer_syn(flow, seg, now, after)
+
+        layer = self._layer
+        handshake = layer._answer_syn(flow, seg, now, after)
         if self._half_open.count >= layer.limits.half_open:
-            self._half_open.send_cookie(flow, seg, hs, now)
+            self._half_open.send_cookie(flow, seg, handshake, now)
             return
-        embryo = self.embryos[flow] = HalfOpenConnection(layer, self, flow, hs, seg.path, now)
-        self._half_open.add(embryo)
-        layer._ready(embryo)
+
+        half_open = HalfOpenConnection(layer, self, flow, handshake, seg.path, now)
+        self.embryos[flow] = half_open
+        self._half_open.add(half_open)
+        layer._ready(half_open)  # to send its SYN-ACK
 
     def _has_room(self, flow: FourTuple) -> bool:
         """Return whether the accept queue and the connection limits allow a new connection for `flow`.
@@ -161,11 +176,12 @@ class TcpListener:
         """
         if len(self.queue) > self.backlog:  # as on Linux, one more than `backlog`
             self._layer.counters.drop("tcp.drop.accept_queue_full")
-        elif self._layer._is_full_for(flow[2]):
+            return False
+
+        if self._layer._is_full_for(flow.remote_ip):
             self._layer.counters.drop("tcp.drop.connection_limit")
-        else:
-            return True
-        return False
+            return False
+        return True
 
     def _forget(self, embryo: HalfOpenConnection) -> None:
         if self.embryos.pop(embryo.flow, None) is not None:
@@ -190,11 +206,16 @@ class TcpListener:
         transitions.on_syn(conn, hs)
         if seg.ts_val >= 0 and hs.ts.on and same(seg.seq, conn.rcv.nxt):  # RFC 7323 4.3
             hs.ts.update(seg.ts_val, now)
-        transitions.establish(conn, seg.window << hs.snd_wscale, hs.irs, now, rtt=rtt, syn_lost=syn_lost)
+        window = seg.window << hs.snd_wscale
+        transitions.establish(conn, window, hs.irs, now, rtt=rtt, syn_lost=syn_lost)
         self._layer._add(conn)
+
+        # One event stands for the whole queue: the application accepts until it is empty.
         self.queue.append(conn)
         if len(self.queue) == 1:
             self._layer.events.append(new_tuple(Accepted, (self,)))
+
+        # A bare ACK, which is the usual case, has nothing left to process.
         if seg.payload or seg.flags & ~(ACK | PSH):
             receive(conn, seg, now)
 
@@ -230,11 +251,13 @@ class TcpListener:
             return
         self.closed = True
         self._layer._unlisten(self)
-        for embryo in list(self.embryos.values()):
-            if embryo.answered:
-                embryo.reset(now)  # the peer is in ESTABLISHED and may wait for our data
+
+        for half_open in list(self.embryos.values()):
+            if half_open.answered:
+                half_open.reset(now)  # the peer is in ESTABLISHED and may wait for our data
             else:
-                embryo.remove()  # as on Linux: the peer's next segment gets a RST
+                half_open.remove()  # as on Linux: the peer's next segment gets a RST
+
         while self.queue:
             self.queue.popleft().abort(now)
 
@@ -253,9 +276,9 @@ class HalfOpenConnection:
     """A half-open connection: SYN-RECEIVED after a passive open (3.10.7.4)."""
 
     __slots__ = (
-        "_acks_sent", "_at", "_builder", "_deferred_until", "_heap_at", "_hs", "_layer", "_listener",
-        "_retries", "_rto", "_sent_at", "_syn_ack_now", "_syn_ack_seen", "answered", "flow", "in_ready_queue",
-        "path",
+        "_acks_sent", "_builder", "_deferred_until", "_heap_at", "_hs", "_layer", "_listener",
+        "_retransmit_at", "_retries", "_rto", "_sent_at", "_syn_ack_now", "_syn_ack_seen", "answered", "flow",
+        "in_ready_queue", "path",
     )  # fmt: skip
 
     def __init__(
@@ -274,9 +297,10 @@ class HalfOpenConnection:
         It then waits for data (`defer_accept`), or for space in the accept queue.
         """
         self._builder = layer._new_builder(flow, hs.ts)
+
         self._retries = 0
         self._rto = layer.settings.rto_initial
-        self._at = now + self._rto
+        self._retransmit_at = now + self._rto
         self._sent_at = now
         self._acks_sent = 0
         self._deferred_until = now + listener.defer_accept
@@ -284,43 +308,53 @@ class HalfOpenConnection:
         self._syn_ack_seen = False
 
     def receive(self, seg: Segment, now: Micros) -> None:
-        hs = self._hs
+        """Process a segment in SYN-RECEIVED. Usually it is the last ACK of the handshake."""
+        handshake = self._hs
         layer = self._layer
         flags = seg.flags
-        rcv_nxt = hs.irs + 1
+        rcv_nxt = handshake.irs + 1
         seq = extend(seg.seq, rcv_nxt)
-        if flags & (SYN | ACK | RST) == SYN and seq == hs.irs:
-            self._syn_ack_now = True  # retransmitted: our SYN-ACK was lost or delayed
+
+        is_repeated_syn = flags & (SYN | ACK | RST) == SYN and seq == handshake.irs
+        if is_repeated_syn:  # our SYN-ACK was lost or delayed
+            self._syn_ack_now = True
             self.path = seg.path
             layer._ready(self)
-        elif not self._is_acceptable(seg, seq, rcv_nxt, now):
             return
-        elif flags & RST and (seq == rcv_nxt or not layer.settings.challenge_rst):
+
+        if not self._is_acceptable(seg, seq, rcv_nxt, now):
+            return
+
+        if flags & RST and (seq == rcv_nxt or not layer.settings.challenge_rst):
             layer.counters.add("tcp.embryo_reset")
             self.remove()
         elif flags & (RST | SYN):
-            self._acknowledge(seg, now)
+            self._acknowledge(seg, now)  # a challenge ACK, because the segment may be forged (RFC 5961)
         elif not flags & ACK:
             layer.counters.drop("tcp.drop.no_ack")
-        elif not same(seg.ack, hs.iss + 1):
-            layer._reset_for(self.flow, seg)
+        elif not same(seg.ack, handshake.iss + 1):
+            layer._reset_for(self.flow, seg)  # it does not acknowledge our SYN
         else:
             self._on_last_ack(seg, now)
 
     def _is_acceptable(self, seg: Segment, seq: int, rcv_nxt: int, now: Micros) -> bool:
-        hs = self._hs
+        """Return whether `seg` passes the checks of timestamp and window. If not, count and answer it."""
+        handshake = self._hs
         layer = self._layer
-        if hs.ts.on and not seg.flags & RST:
-            if seg.ts_val < 0:
+        if handshake.ts.on and not seg.flags & RST:
+            if seg.ts_val < 0:  # it has no timestamp
                 if not layer.settings.tolerate_missing_timestamps:
                     layer.counters.drop("tcp.drop.no_timestamp")
                     return False
-            elif hs.ts.is_old(seg.ts_val):
+            elif handshake.ts.is_old(seg.ts_val):
                 layer.counters.drop("tcp.drop.paws")
                 self._acknowledge(seg, now)
                 return False
-        if rcv_nxt <= seq < rcv_nxt + hs.syn_window or (seq < rcv_nxt < seq + seg.length):
+
+        begins_in_window = rcv_nxt <= seq < rcv_nxt + handshake.syn_window
+        if begins_in_window or seq < rcv_nxt < seq + seg.length:
             return True
+
         layer.counters.drop("tcp.drop.out_of_window")
         if not seg.flags & RST:
             self._acknowledge(seg, now)
@@ -331,25 +365,34 @@ class HalfOpenConnection:
         `TcpSettings.challenge_acks` of them.
         """
         self._acks_sent += 1
-        if self._acks_sent <= self._layer.settings.challenge_acks:
-            hs = self._hs
-            window = hs.syn_window >> hs.rcv_wscale
-            self._layer._reply(self._builder.packet(seg.path, hs.iss + 1, hs.irs + 1, ACK, window, now))
+        if self._acks_sent > self._layer.settings.challenge_acks:
+            return
+
+        handshake = self._hs
+        window = handshake.syn_window >> handshake.rcv_wscale
+        packet = self._builder.packet(seg.path, handshake.iss + 1, handshake.irs + 1, ACK, window, now)
+        self._layer._reply(packet)
 
     def _on_last_ack(self, seg: Segment, now: Micros) -> None:
+        """Complete the handshake, unless the listener waits for data (`defer_accept`) or has no room."""
         self.answered = True
         if now < self._deferred_until and not seg.payload and not seg.flags & FIN:
             self._syn_ack_seen = True  # the peer has our SYN-ACK: no retransmission until `_deferred_until`
-        elif self._listener._has_room(self.flow):
-            self._at = NEVER
-            self._listener._forget(self)  # the connection takes its place in the table
-            lost = self._retries > 0
-            rtt = -1 if lost else now - self._sent_at
-            self._listener._complete(self.flow, self._hs, self._builder, seg, now, rtt=rtt, syn_lost=lost)
+            return
+        if not self._listener._has_room(self.flow):
+            return
+
+        self._retransmit_at = NEVER
+        self._listener._forget(self)  # the connection takes its place in the table
+
+        # After a retransmission, we cannot tell which SYN-ACK this ACK is for (Karn's algorithm).
+        syn_lost = self._retries > 0
+        rtt = -1 if syn_lost else now - self._sent_at
+        self._listener._complete(self.flow, self._hs, self._builder, seg, now, rtt=rtt, syn_lost=syn_lost)
 
     def remove(self) -> None:
         """Remove this half-open connection from its listener and the connection table; this sends nothing."""
-        self._at = NEVER
+        self._retransmit_at = NEVER
         self._listener._forget(self)
         self._layer._remove(self)
 
@@ -359,25 +402,29 @@ class HalfOpenConnection:
         self.remove()
 
     def transmit(self, now: Micros, out: list[TxPacket]) -> None:
-        if self._syn_ack_now and self._at != NEVER:
+        if self._syn_ack_now and self._retransmit_at != NEVER:
             self._syn_ack_now = False
             hs = self._hs
             out.append(syn_ack(self._layer, self._builder, self.path, hs, hs.ts.value(now), now))
-        if self._at < self._heap_at:
-            self._layer._arm(self, self._at)
+        if self._retransmit_at < self._heap_at:
+            self._layer._arm(self, self._retransmit_at)
 
     def _deadline(self) -> Micros:
-        return self._at
+        return self._retransmit_at
 
     def _handle_timeout(self, now: Micros) -> None:
+        """Retransmit the SYN-ACK with exponential backoff, or give up."""
         if self._retries >= self._layer.settings.synack_retries:
             self._layer.counters.add("tcp.embryo_expired")
             self.remove()
             return
+
         self._retries += 1
         self._rto = min(self._rto * 2, self._layer.settings.rto_max)
-        self._at = now + self._rto
-        self._layer._arm(self, self._at)
+        self._retransmit_at = now + self._rto
+        self._layer._arm(self, self._retransmit_at)
+
+        # With `defer_accept`, the peer may have our SYN-ACK, and only its data is missing.
         if not self._syn_ack_seen or now >= self._deferred_until:
             self._syn_ack_now = True
             self._layer._ready(self)

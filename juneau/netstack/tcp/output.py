@@ -39,73 +39,93 @@ def transmit(conn: TcpConnection, now: Micros, out: list[TxPacket], quantum: int
         elif rcv.ack_now and conn.state is SYN_RECEIVED:
             out.append(bare(conn, conn.path, now))
         return False
-    stop = len(out) + quantum
+
+    # Loss recovery comes before new data.
+    max_packets = len(out) + quantum
     if rcv.ack_now and rcv.has_loss_report():
         _send_loss_report(conn, now, out)
     if snd.probe is not NO_TIMER:
         _send_probe(conn, now, out)
     if snd.board.lost:
-        _send_lost(conn, now, out, stop)
-    more = snd.queue.end > snd.nxt and _send_new(conn, now, out, stop)
+        _send_lost(conn, now, out, max_packets)
+
+    has_more = snd.queue.end > snd.nxt and _send_new(conn, now, out, max_packets)
+
+    # A FIN that no data segment has carried is sent alone, once the peer's window has room for it.
     if snd.fin and snd.nxt == snd.queue.end and snd.una + snd.wnd > snd.nxt:
         _send_fin(conn, snd.nxt, now, out)
         snd.on_sent(1, now)
+
+    # Each segment above has an ACK, and has cleared this flag.
     if rcv.ack_now:
         out.append(bare(conn, conn.path, now))
-    if snd.nxt == snd.una and snd.timer_at == NEVER and not more and snd.has_unsent():
+
+    # With nothing in flight, no ACK will come to release the unsent data. The persist timer must.
+    if snd.nxt == snd.una and snd.timer_at == NEVER and not has_more and snd.has_unsent():
         snd.arm_persist(now)
     if snd.timer_at < conn._heap_at or conn.user_timeout:
         conn._rearm()
-    return more
+    return has_more
 
 
 # --- data ---
 
 
-def _send_new(conn: TcpConnection, now: Micros, out: list[TxPacket], stop: int) -> bool:
-    """Send new data until `out` has `stop` packets; return whether more can be sent now."""
+def _send_new(conn: TcpConnection, now: Micros, out: list[TxPacket], max_packets: int) -> bool:
+    """Send new data until `out` has `max_packets` packets; return whether more can be sent now."""
     snd = conn.snd
     layer = conn._layer
     if now >= conn._resize_at:
         transitions.try_larger_segments(conn, now)
-    tso = layer.link.tso
-    limit = conn._max_payload
-    end = snd.queue.end
     if layer.settings.slow_start_after_idle:
         snd.restart_after_idle(now)
-    while (space := stop - len(out)) > 0:
+
+    tso = layer.link.tso
+    max_bytes = conn._max_payload
+    queue_end = snd.queue.end
+    while (max_pieces := max_packets - len(out)) > 0:
         if not tso:
-            limit = min(limit, snd.mss * space)
-            space = 1
-        size, count = snd.next_data(limit, space, tso)
+            # Take one piece, which `_send_data` cuts into a packet for each MSS.
+            max_bytes = min(max_bytes, snd.mss * max_pieces)
+            max_pieces = 1
+        size, count = snd.next_data(max_bytes, max_pieces, tso)
         if not size:
             return False
+
+        # The last data carries our FIN, if the peer's window has room for that too.
         seq = snd.nxt
-        fin = FIN if snd.fin and seq + size == end and snd.una + snd.wnd > end else 0
+        fin = FIN if snd.fin and seq + size == queue_end and snd.una + snd.wnd > queue_end else 0
         _send_data(conn, seq, size, count, fin, now, out)
-        snd.on_sent(size + fin, now, count)
-        if snd.nxt >= end:
+        snd.on_sent(size + fin, now, count)  # the flag's value, 1, is also its length
+        if snd.nxt >= queue_end:
             return False
     return True
 
 
-def _send_lost(conn: TcpConnection, now: Micros, out: list[TxPacket], stop: int) -> None:
+def _send_lost(conn: TcpConnection, now: Micros, out: list[TxPacket], max_packets: int) -> None:
     snd = conn.snd
     tso = conn._layer.link.tso
-    while len(out) < stop and (work := snd.retransmission(conn._max_payload, tso)) is not None:
-        _resend(conn, *work, now, out)
+    while len(out) < max_packets:
+        retransmission = snd.retransmission(conn._max_payload, tso)
+        if retransmission is None:
+            return
+        segment, size = retransmission
+        _resend(conn, segment, size, now, out)
 
 
-def _resend(conn: TcpConnection, rec: SentSegment, size: int, now: Micros, out: list[TxPacket]) -> None:
+def _resend(conn: TcpConnection, sent: SentSegment, size: int, now: Micros, out: list[TxPacket]) -> None:
+    """Retransmit the first `size` sequence numbers of `sent`. The last of them may be that of our FIN."""
     conn._layer.counters.add("tcp.retransmitted_segments")
-    fin = FIN if rec.seq + size > conn.snd.queue.end else 0
-    push = PSH if rec.push and rec.seq + size == rec.end else 0
+    end = sent.seq + size
+    fin = FIN if end > conn.snd.queue.end else 0
+    push = PSH if sent.push and end == sent.end else 0
+
     data_bytes = size - 1 if fin else size
     if data_bytes:
-        _send_data(conn, rec.seq, data_bytes, 1, fin | push, now, out, again=True)
+        _send_data(conn, sent.seq, data_bytes, 1, fin | push, now, out, is_retransmission=True)
     else:
-        _send_fin(conn, rec.seq, now, out)
-    conn.snd.on_retransmit(rec, size, now)
+        _send_fin(conn, sent.seq, now, out)
+    conn.snd.on_retransmit(sent, size, now)
 
 
 def _send_fin(conn: TcpConnection, seq: int, now: Micros, out: list[TxPacket]) -> None:
@@ -117,75 +137,90 @@ def _send_data(
     seq: int,
     size: int,
     count: int,
-    flags: int,
+    last_flags: int,
     now: Micros,
     out: list[TxPacket],
-    again: bool = False,
+    is_retransmission: bool = False,
 ) -> None:
     """Send `count` pieces of `size` bytes each, as GSO packets or, without TSO, as segments.
 
-    Only the last segment gets the FIN and PSH of `flags`. `again` marks a retransmission.
+    Only the last segment gets the FIN and PSH of `last_flags`.
     """
     snd = conn.snd
     rcv = conn.rcv
     layer = conn._layer
     mss = snd.mss
     queue = snd.queue
-    first = seq
+    first_seq = seq
     end = seq + size * count
-    if end == queue.end and snd.push and not again:
-        flags |= PSH
+    if end == queue.end and snd.push and not is_retransmission:
+        last_flags |= PSH
+
     # The fast path: a single segment, which needs neither ECN nor a periodic PSH.
     if size <= mss and count == 1 and not (conn._ecn_ok or layer._push_segments):
         conn._segs_out += 1
         window = rcv.acknowledge()
         data = queue.slice(seq, end)
-        out.append(
-            conn._builder.packet(conn.path, seq, rcv.nxt, ACK | flags, window, now, data, size, layer._tos)
-        )
+        flags = ACK | last_flags
+        out.append(conn._builder.packet(conn.path, seq, rcv.nxt, flags, window, now, data, size, layer._tos))
         return
-    step = size
+
+    # With TSO the kernel cuts a piece into segments. Otherwise we do.
+    packet_bytes = size
     gso_size = 0
     if size > mss:
         if layer.link.tso:
             gso_size = mss
         else:
-            step = mss
-    mark = usual = ACK | ECE if conn._ece_now else ACK
+            packet_bytes = mss
+
+    common_flags = ACK | ECE if conn._ece_now else ACK
+    next_flags = common_flags
     tos = layer._tos
-    every = layer._push_segments
-    if conn._ecn_ok and not again:  # ECT on new data only, CWR once after cwnd was reduced (RFC 3168 6.1)
+    if conn._ecn_ok and not is_retransmission:
+        # ECT is for new data only, and CWR is sent once after cwnd was reduced (RFC 3168 6.1).
         tos |= _ECT0
         if snd.take_cwr():
-            mark |= CWR
+            next_flags |= CWR
+
     builder = conn._builder
     path = conn.path
     ack = rcv.nxt
     window = rcv.acknowledge()
+    push_every = layer._push_segments
+
     # Without offload, the full segments of a long piece share one header template, which is faster.
     if (
         not gso_size
-        and step == mss < end - seq - mss
-        and not (layer.link.checksum_offload or every or conn._ecn_ok)
+        and packet_bytes == mss
+        and end - seq > 2 * mss
+        and not (layer.link.checksum_offload or push_every or conn._ecn_ok)
     ):
-        stop = end - 1 - (end - 1 - seq) % mss  # all but the last segment
-        pieces = queue.slice(seq, stop)
-        template = builder.packet(path, 0, ack, mark, window, now, (), mss, tos)
-        builder.repeat(template, seq, pieces[0] if len(pieces) == 1 else b"".join(pieces), mss, out)
-        conn._segs_out += (stop - seq) // mss
-        seq = stop
+        last_segment_seq = end - 1 - (end - 1 - seq) % mss
+        pieces = queue.slice(seq, last_segment_seq)
+        payload = pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        template = builder.packet(path, 0, ack, next_flags, window, now, (), mss, tos)
+        builder.repeat(template, seq, payload, mss, out)
+        conn._segs_out += (last_segment_seq - seq) // mss
+        seq = last_segment_seq
+
     while seq < end:
-        stop = seq + step
-        if stop >= end:
-            stop = end
-            mark = mark | flags
-        if every and not (stop - (seq if gso_size else first)) % (every * mss):
-            mark |= PSH
-        data = queue.slice(seq, stop)
-        out.append(builder.packet(path, seq, ack, mark, window, now, data, stop - seq, tos, gso_size))
+        packet_end = seq + packet_bytes
+        if packet_end >= end:
+            packet_end = end
+            next_flags |= last_flags
+        if push_every:
+            counted_from = seq if gso_size else first_seq
+            if (packet_end - counted_from) % (push_every * mss) == 0:
+                next_flags |= PSH
+
+        data = queue.slice(seq, packet_end)
+        out.append(
+            builder.packet(path, seq, ack, next_flags, window, now, data, packet_end - seq, tos, gso_size)
+        )
         conn._segs_out += 1
-        mark = usual
-        seq = stop
+        next_flags = common_flags
+        seq = packet_end
 
 
 # --- ACKs and probes ---
@@ -195,25 +230,34 @@ def _send_loss_report(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> 
     """Send ACKs with SACK blocks or, without SACK, a duplicate ACK per out-of-order segment (up to 8)."""
     rcv = conn.rcv
     if rcv.sack_ok:
-        for blocks in rcv.sack_reports(3 if conn._ts.on else 4):
-            out.append(bare(conn, conn.path, now, options=tcp.build_sack(blocks) if blocks else b""))
+        max_blocks = 3 if conn._ts.on else 4  # what fits into 40 bytes of options
+        for blocks in rcv.sack_reports(max_blocks):
+            options = tcp.build_sack(blocks) if blocks else b""
+            out.append(bare(conn, conn.path, now, options=options))
         return
+
     for _ in range(min(rcv.take_duplicates(), _MAX_DUPLICATES)):
         out.append(bare(conn, conn.path, now))
 
 
 def _send_probe(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> None:
+    """Send the probe whose timer has expired: a tail loss probe, or that of the persist timer."""
     snd = conn.snd
     if snd.take_probe() is TLP:
         _send_tail_probe(conn, now, out)
         return
-    space = min(snd.una + snd.wnd - snd.nxt, snd.queue.end - snd.nxt, snd.mss)
     if snd.flight:
-        return
-    if space > 0:  # override timeout of sender SWS avoidance
-        _send_data(conn, snd.nxt, space, 1, 0, now, out)
-        snd.on_sent(space, now)
-    elif snd.has_unsent():  # a window probe, outside the peer's window: the peer must acknowledge it
+        return  # its ACK will report the window
+
+    usable_window = snd.una + snd.wnd - snd.nxt
+    unsent_bytes = snd.queue.end - snd.nxt
+    size = min(usable_window, unsent_bytes, snd.mss)
+    if size > 0:
+        # Silly window avoidance has held back this small segment for long enough (RFC 9293 3.8.6.2.1).
+        _send_data(conn, snd.nxt, size, 1, 0, now, out)
+        snd.on_sent(size, now)
+    elif snd.has_unsent():
+        # The window is closed. The peer must answer an old sequence number, and so report its window.
         out.append(bare(conn, conn.path, now, ACK, snd.una - 1))
         snd.arm_persist(now)
 
@@ -222,18 +266,23 @@ def _send_tail_probe(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> N
     """Send new data or else the last segment again (RFC 8985 7.3)."""
     snd = conn.snd
     conn._layer.counters.add("tcp.tail_loss_probes")
-    size = min(snd.queue.end - snd.nxt, snd.mss, snd.una + snd.wnd - snd.nxt)
+
+    usable_window = snd.una + snd.wnd - snd.nxt
+    unsent_bytes = snd.queue.end - snd.nxt
+    size = min(usable_window, unsent_bytes, snd.mss)
     if size > 0:
         _send_data(conn, snd.nxt, size, 1, 0, now, out)
         snd.on_probe_sent(retransmission=False)
         snd.on_sent(size, now)
     else:
-        work = snd.probe_record()
-        if work is None:
+        last_sent = snd.probe_record()
+        if last_sent is None:
             snd.force_retransmission()
         else:
             snd.on_probe_sent(retransmission=True)
-            _resend(conn, *work, now, out)
+            segment, size = last_sent
+            _resend(conn, segment, size, now, out)
+
     snd.arm(now)
 
 
@@ -244,20 +293,26 @@ def _send_syn(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> None:
     """Send a SYN, or a SYN-ACK in a simultaneous open."""
     conn._syn_now = False
     snd = conn.snd
-    hs = conn._hs
+    handshake = conn._hs
     settings = conn._layer.settings
-    assert hs is not None
+    assert handshake is not None
+
     if conn.state is SYN_RECEIVED:
         ack = conn.rcv.nxt
-        flags = SYN | ACK | (ECE if hs.ecn else 0)
+        flags = SYN | ACK | (ECE if handshake.ecn else 0)
     else:
         ack = 0
         flags = SYN
+        # A repeated SYN does not ask for ECN, which may be why the first was dropped (RFC 3168 6.1.1.1).
         if settings.ecn == "active" and not snd.retries:
             flags |= ECE | CWR
-    options = tcp.build_syn_options(hs.offer(conn._ts.value(now)), settings.syn_option_style)
+
+    offer = handshake.offer(conn._ts.value(now))
+    options = tcp.build_syn_options(offer, settings.syn_option_style)
+    window = handshake.syn_window
+    out.append(conn._builder.packet(conn.path, snd.iss, ack, flags, window, now, options=options))
+
     conn._segs_out += 1
-    out.append(conn._builder.packet(conn.path, snd.iss, ack, flags, hs.syn_window, now, options=options))
     snd.on_syn_sent(now)
     conn._rearm()
 
@@ -273,16 +328,15 @@ def bare(
     rcv = conn.rcv
     if conn._ece_now and not flags & RST:
         flags |= ECE
+
     if seq < 0:
         seq = snd.nxt
-        if (
-            seq > snd.queue.end
-            and seq == snd.una + 1
-            and rcv.nxt > rcv.last_ack
-            and conn._layer.settings.repeat_fin
-        ):
-            flags = flags | FIN
+        # With `repeat_fin`, an ACK of new data also retransmits our FIN.
+        only_fin_is_unacked = seq > snd.queue.end and seq == snd.una + 1
+        if only_fin_is_unacked and rcv.nxt > rcv.last_ack and conn._layer.settings.repeat_fin:
+            flags |= FIN
             seq = snd.una
+
     conn._segs_out += 1
     window = rcv.acknowledge()
     if flags & RST:

@@ -20,7 +20,8 @@ from juneau.netstack.wire.tcp import SackBlock
 _EMPTY: Final = OutOfOrderQueue(0)
 """The queue that all receivers without out-of-order data share. It is never modified."""
 _UNKNOWN_RTT: Final = 100 * MILLISECOND
-_MOST_DSACKS: Final = 16
+_MAX_WINDOW_FIELD: Final = 65_535
+_MAX_DSACKS: Final = 16
 
 
 class ReceiveSettings:
@@ -39,13 +40,16 @@ class ReceiveSettings:
         """The size to which the buffer may grow."""
         self.least = min(buf, max(limits.min_rcv_buffer, 2 * mss))  # a smaller window could not reopen
         """The size to which the buffer may shrink while memory is short."""
+
         self.mss = mss
         """MSS that we advertise."""
         self.sws = settings.sws_bytes or max(min(mss, buf // 2), 1)
+        """The smallest step by which the window opens, to avoid the silly window syndrome."""
         self.update_fraction = settings.update_fraction
         self.any_size = settings.ack_any_size
         self.by_buffer = settings.accept_up_to_buffer
         self.ooo_ranges = settings.ooo_ranges
+
         self.delayed_ack = settings.delayed_ack
         self.quickack = settings.quickack
         self._ack_every = settings.ack_every
@@ -59,7 +63,7 @@ class ReceiveSettings:
 
 class Receiver:
     __slots__ = (
-        "_dsacks", "_dup_acks", "_quick", "_round_at", "_round_read", "_seg_size", "ack_at", "ack_now",
+        "_dsacks", "_dup_acks", "_quickack_end", "_round_at", "_round_read", "_seg_size", "ack_at", "ack_now",
         "ack_threshold", "adv", "buf", "chunks", "fin_seq", "irs", "last_ack", "memory", "nxt", "ooo",
         "rules", "sack_ok", "unacked", "wscale",
     )  # fmt: skip
@@ -75,6 +79,8 @@ class Receiver:
 
         `grow` sizes the receive buffer by how much is read in each round trip.
         """
+
+        # The receive sequence variables of RFC 9293 3.3.1
         self.irs = 0
         self.nxt = 1
         self.adv = 1
@@ -82,6 +88,8 @@ class Receiver:
         self.last_ack = 1
         """The acknowledgment number that was sent last (Last.ACK.sent in RFC 7323)."""
         self.wscale = 0
+
+        # What has arrived
         self.chunks = ReceiveQueue()
         self.ooo = _EMPTY
         """The out-of-order queue. Until data arrives out of order, it is an empty one that receivers share.
@@ -89,7 +97,9 @@ class Receiver:
         self.sack_ok = False
         self.fin_seq: int | None = None
         """Sequence number of the peer's FIN, once received; data beyond it is dropped."""
-        self._quick = 0
+
+        # When to send which ACK
+        self._quickack_end = 0
         """The sequence number up to which data is acknowledged without delay (`TcpSettings.quickack`)."""
         self._seg_size = rules.seg_size
         """The size of the largest in-order segment so far, but at least 536 bytes and at most our MSS.
@@ -111,8 +121,8 @@ class Receiver:
         """Process the peer's SYN. `window` is the window that our own SYN advertised, in bytes."""
         self.irs = irs
         self.nxt = self.last_ack = nxt = irs + 1
-        self.adv = nxt + (self._buffer() if self.rules.by_buffer else window)
-        self._quick = nxt + self.rules.quickack if self.rules.quickack else irs
+        self.adv = nxt + (self._buffer_size() if self.rules.by_buffer else window)
+        self._quickack_end = nxt + self.rules.quickack if self.rules.quickack else irs
         self.wscale = wscale
         self.sack_ok = sack_ok
 
@@ -126,36 +136,45 @@ class Receiver:
     def acknowledge(self) -> int:
         """Record that a segment sent now acknowledges all data up to `nxt`, and return its window field.
 
-        The window's right edge, `adv`, moves only by `ReceiveSettings.sws` bytes or more (RFC 9293
-        3.8.6.2.2), and never left. While the edge stays, a scaled window has to be rounded: up if the buffer
-        is large enough; otherwise down, and then bytes up to `adv` are still accepted (RFC 7323 2.4).
+        The window's right edge, `adv`, never moves left.
         """
         nxt = self.nxt
         adv = self.adv
         shift = self.wscale
         rules = self.rules
+
         self.last_ack = nxt
         self.unacked = 0
         self.ack_now = False
         self.ack_at = NEVER
+
         total = self.memory.total
-        edge = nxt + (self._buffer() if total.held > total.plenty else self.buf) - self.chunks.size
-        if edge - adv >= rules.sws:
-            field = (edge - nxt) >> shift
+        buffer_size = self._buffer_size() if total.held > total.plenty else self.buf
+        buffer_end = nxt + buffer_size - self.chunks.size
+
+        if buffer_end - adv >= rules.sws:
+            # The window can open by a step that is worth advertising (RFC 9293 3.8.6.2.2).
+            field = (buffer_end - nxt) >> shift
             if nxt + (field << shift) < adv:
-                field += 1
+                field += 1  # rounding down would move the edge left
         else:
+            # The edge stays, but scaling forces us to round: up if the buffer allows it. Otherwise down, and
+            # then bytes up to `adv` are still accepted (RFC 7323 2.4).
             field = -((nxt - adv) >> shift)  # rounded up
-            if nxt + (field << shift) > edge + rules.sws:
+            if nxt + (field << shift) > buffer_end + rules.sws:
                 field = (adv - nxt) >> shift
-        if not 0 <= field <= 65_535:
-            field = 65_535 if field > 0 else 0  # below 0: a FIN was accepted beyond the right edge
-        right = edge if rules.by_buffer else nxt + (field << shift)
-        if right > adv:
-            self.adv = right
+
+        if field > _MAX_WINDOW_FIELD:
+            field = _MAX_WINDOW_FIELD
+        elif field < 0:
+            field = 0  # a FIN was accepted beyond the right edge
+
+        right_edge = buffer_end if rules.by_buffer else nxt + (field << shift)
+        if right_edge > adv:
+            self.adv = right_edge
         return field
 
-    def _buffer(self) -> int:
+    def _buffer_size(self) -> int:
         """Return the current size of the receive buffer, which is less than `buf` while memory is short.
 
         A smaller buffer does not take back the advertised window, which only shrinks as data arrives.
@@ -170,44 +189,49 @@ class Receiver:
         window, and a queue on the path can double the RTT.
         """
         if now - self._round_at >= (rtt or _UNKNOWN_RTT):
-            read = self.bytes_received - self.chunks.size
-            self.buf = max(self.buf, min(4 * (read - self._round_read), self.rules.max_buf))
+            total_read = self.bytes_received - self.chunks.size
+            wanted_size = 4 * (total_read - self._round_read)
+            self.buf = max(self.buf, min(wanted_size, self.rules.max_buf))
+
             self._round_at = now
-            self._round_read = read
+            self._round_read = total_read
 
     def _has_opened(self) -> bool:
         """Return whether the application has read enough data to send a window update."""
         total = self.memory.total
-        buf = self._buffer() if total.held > total.plenty else self.buf
-        room = min(buf - self.chunks.size, 65_535 << self.wscale)
-        gain = self.nxt + room - self.adv
+        buffer_size = self._buffer_size() if total.held > total.plenty else self.buf
+        possible_window = min(buffer_size - self.chunks.size, _MAX_WINDOW_FIELD << self.wscale)
+        window = self.adv - self.nxt
+
+        gain = possible_window - window
         if gain < self.rules.sws:
             return False
-        return gain >= self.adv - self.nxt or gain * self.rules.update_fraction >= buf
+        # An update is worth a packet if it doubles the window, or opens a large part of the buffer.
+        return gain >= window or gain * self.rules.update_fraction >= buffer_size
 
     # --- text ---
 
     def take(self, limit: int) -> list[Buffer]:
         """Remove and return up to `limit` bytes of data in order. Request an ACK if this opens the window
         enough.
-
-        No ACK is requested after the peer's FIN. Nor is one while a delayed ACK is pending and the advertised
-        window is still large enough for the peer to send the segments that trigger an immediate ACK.
         """
         chunks = self.chunks
-        before = chunks.size
+        size_before = chunks.size
         data = chunks.take(limit)
+        size = size_before - chunks.size
+
+        # This is `memory.add`, without the cost of a call.
         memory = self.memory
-        total = self.memory.total
-        size = before - chunks.size
-        memory.held -= size  # this is `memory.add`, without the cost of a call
+        total = memory.total
+        memory.held -= size
         total.held -= size
-        if (
-            not self.ack_now
-            and self.fin_seq is None
-            and (self.ack_at == NEVER or self.adv - self.nxt < 2 * self.ack_threshold)
-            and self._has_opened()
-        ):
+
+        if self.ack_now or self.fin_seq is not None:
+            return data  # an ACK is due anyway, or the peer has nothing more to send
+
+        # A pending delayed ACK can carry the update, while the peer has enough window to trigger that ACK.
+        can_wait = self.ack_at != NEVER and self.adv - self.nxt >= 2 * self.ack_threshold
+        if not can_wait and self._has_opened():
             self.ack_now = True
         return data
 
@@ -223,7 +247,12 @@ class Receiver:
             return nxt <= seq < adv or seq == nxt
         if adv == nxt:
             return seq == nxt
-        return nxt <= seq < adv or nxt < seq + length <= adv or (seq < nxt and seq + length > adv)
+
+        end = seq + length
+        begins_in_window = nxt <= seq < adv
+        ends_in_window = nxt < end <= adv
+        covers_window = seq < nxt and end > adv
+        return begins_in_window or ends_in_window or covers_window
 
     def is_recent(self, seq: int) -> bool:
         """Return whether `seq` is before RCV.NXT by at most one receive buffer, as a retransmission's would
@@ -235,6 +264,8 @@ class Receiver:
         """Store the new data of an acceptable segment; return how far rcv_nxt advanced."""
         start = seq
         end = seq + len(data)
+
+        # Cut off what is beyond the window or the FIN. An immediate ACK tells the peer.
         limit = self.adv if self.fin_seq is None else min(self.adv, self.fin_seq)
         if end > limit:
             data = data[: max(limit - start, 0)]
@@ -242,6 +273,8 @@ class Receiver:
             self.ack_now = True
             if not data:
                 return 0
+
+        # Cut off what we already have.
         nxt = self.nxt
         if start < nxt:
             self.on_duplicate(start, end)
@@ -250,6 +283,7 @@ class Receiver:
                 return 0
             data = data[nxt - start :]
             start = nxt
+
         if start > nxt or self.ooo.size:
             self._out_of_order(start, data, has_dsack=seq < nxt)
         else:
@@ -261,20 +295,26 @@ class Receiver:
         self.chunks.append(data)
         size = len(data)
         rules = self.rules
-        memory = self.memory
-        total = self.memory.total
-        memory.held += size  # this is `memory.add`, without the cost of a call
-        total.held += size
         self.nxt += size
-        self.unacked = unacked = self.unacked + size
+        self.unacked += size
+
+        # This is `memory.add`, without the cost of a call.
+        memory = self.memory
+        total = memory.total
+        memory.held += size
+        total.held += size
+
+        # The threshold counts full segments, whose size we learn from the largest so far.
         if size > self._seg_size and self._seg_size < rules.mss:
             self._seg_size = min(size, rules.mss)
             self.ack_threshold = rules.threshold_for(self._seg_size)
-        if unacked >= self.ack_threshold or size > rules.mss or self.nxt <= self._quick:
+
+        # Data above the MSS is a GSO packet, and so several segments.
+        if self.unacked >= self.ack_threshold or size > rules.mss or self.nxt <= self._quickack_end:
             self.ack_now = True
         elif self.ack_at == NEVER:
             self.ack_at = now + rules.delayed_ack
-        elif rules.any_size:
+        elif rules.any_size:  # this is the second segment, and small ones count too
             self.ack_now = True
 
     def _out_of_order(self, start: int, data: Buffer, *, has_dsack: bool) -> None:
@@ -285,18 +325,22 @@ class Receiver:
         """
         queue = self.ooo
         if queue is _EMPTY:
-            queue = self.ooo = OutOfOrderQueue(self.rules.ooo_ranges)
-        before = queue.size
+            queue = OutOfOrderQueue(self.rules.ooo_ranges)
+            self.ooo = queue
+
+        size_before = queue.size
         duplicate = queue.insert(start, data, self.nxt)
-        self.memory.add(queue.size - before)
+        self.memory.add(queue.size - size_before)
         if duplicate and not has_dsack:
             self._add_dsack(duplicate[0], duplicate[1])
         self.ack_now = True  # both for a new gap and for data that fills one (RFC 5681 4.2)
-        taken = queue.take(self.nxt)
-        if taken is not None:
-            self.nxt, chunks = taken
+
+        in_order = queue.take(self.nxt)
+        if in_order is not None:
+            self.nxt, chunks = in_order
             self.chunks.extend(chunks)
         elif not self.sack_ok and data:
+            # Without SACK, the peer learns of the gap by a duplicate ACK for each segment.
             self._dup_acks += len(data) // self._seg_size or 1
 
     def on_duplicate(self, seq: int, end: int) -> None:
@@ -306,9 +350,14 @@ class Receiver:
 
     def _add_dsack(self, start: int, end: int) -> None:
         dsacks = self._dsacks
-        if dsacks and dsacks[-1][1] == start and (end <= self.nxt or start > self.nxt):
-            self._dsacks = (*dsacks[:-1], (dsacks[-1][0], end))
-        elif len(dsacks) < _MOST_DSACKS and self.sack_ok:
+        if dsacks:
+            # An adjacent duplicate extends the last block, unless that would then reach across RCV.NXT.
+            last_start, last_end = dsacks[-1]
+            if last_end == start and (end <= self.nxt or start > self.nxt):
+                self._dsacks = (*dsacks[:-1], (last_start, end))
+                return
+
+        if len(dsacks) < _MAX_DSACKS and self.sack_ok:
             self._dsacks = (*dsacks, (start, end))
 
     # --- ACKs ---
@@ -322,10 +371,14 @@ class Receiver:
         self._dsacks = ()
         if not dsacks:
             return [tuple(blocks) for blocks in self.ooo.reports(limit)]
+
+        # Each report leaves room for a DSACK.
         reports = self.ooo.reports(limit - 1) if self.ooo.size else [[]]
         while len(reports) < len(dsacks):  # each DSACK needs an ACK of its own
             reports.append(reports[-1])
-        return [(*dsacks[at : at + 1], *blocks) for at, blocks in enumerate(reports)]
+
+        # The slice is empty for the reports after the last DSACK.
+        return [(*dsacks[index : index + 1], *blocks) for index, blocks in enumerate(reports)]
 
     def has_loss_report(self) -> bool:
         """Return whether SACK blocks or duplicate ACKs are due, besides the ACK of RCV.NXT."""
@@ -400,8 +453,9 @@ class Receiver:
         if freed:
             self.memory.add(-freed)
         self.ooo = _EMPTY
+        if unread:
+            self.chunks.clear()
+
         self.ack_now = False
         self.ack_at = NEVER
         self._dup_acks = 0
-        if unread:
-            self.chunks.clear()

@@ -65,16 +65,18 @@ LOSS: Final = CongestionState.LOSS
 
 class Sender:
     __slots__ = (
-        "_cwnd_full", "_delivered_at", "_delivered_end", "_dupacks", "_ecn_recover", "_force", "_hystart",
-        "_in_retry", "_initial_cwnd", "_may_probe", "_peak", "_peak_end", "_prr", "_rack", "_recover",
-        "_reno_sacked", "_rto_base", "_settings", "_tlp_end", "_tlp_retrans", "_undo", "_undone_at", "_wl1",
-        "_wl2", "board", "cc", "cwr_pending", "fin", "iss", "max_wnd", "mode", "mss", "nodelay", "nxt",
-        "probe", "probes", "push", "queue", "retries", "rtt", "sack_ok", "stalled_since", "timer", "timer_at",
-        "una", "wnd", "wscale",
+        "_cwnd_full", "_delivered_at", "_delivered_end", "_dupacks", "_ecn_recover", "_has_timed_out",
+        "_hystart", "_initial_cwnd", "_may_exceed_cwnd", "_may_probe", "_peak_end", "_peak_flight", "_prr",
+        "_rack", "_recover", "_reno_sacked", "_rto_base", "_settings", "_tlp_end", "_tlp_retrans", "_undo",
+        "_undone_at", "_wl1", "_wl2", "board", "cc", "cwr_pending", "fin", "iss", "max_wnd", "mode", "mss",
+        "nodelay", "nxt", "probe", "probes", "push", "queue", "retries", "rtt", "sack_ok", "stalled_since",
+        "timer", "timer_at", "una", "wnd", "wscale",
     )  # fmt: skip
 
     def __init__(self, iss: int, settings: TcpSettings) -> None:
         self._settings = settings
+
+        # The send sequence variables of RFC 9293 3.3.1
         self.iss = iss
         self.una = iss
         self.nxt = iss
@@ -82,6 +84,8 @@ class Sender:
         """SND.WND: the peer's receive window in bytes."""
         self._wl1 = self._wl2 = 0
         self.max_wnd = 0
+
+        # What the handshake negotiates
         self.wscale = 0
         self.mss = settings.default_mss
         """Payload bytes of a full segment: MSS of the peer and the path, less the timestamp option."""
@@ -91,12 +95,16 @@ class Sender:
 
         `arm` decides each time whether to schedule one.
         """
+
+        # What the application has written
         self.nodelay = settings.nodelay
         self.queue = SendQueue(iss + 1)
         self.push = True
         """Whether the application's last send asked for PSH (RFC 9293 3.9.1.2)."""
         self.fin = False
         """Whether a FIN follows the queued data. Its sequence number is `queue.end`."""
+
+        # Loss detection and congestion control
         self.board = Scoreboard()
         self._rack: Rack | None = None
         self._delivered_at: Micros = -1
@@ -114,6 +122,8 @@ class Sender:
         self._initial_cwnd = 0
         self.mode = OPEN
         self._recover = iss
+
+        # Timers
         self.retries = 0
         """The number of retransmission timeouts and unanswered window probes since new data was acknowledged.
         """
@@ -128,11 +138,12 @@ class Sender:
         """The time since which data has waited for an ACK or an open window without progress, or NEVER."""
         self.timer = NO_TIMER
         self.timer_at: Micros = NEVER
+
         self.cwr_pending = False
         """Whether cwnd was reduced, so that the next new segment gets the CWR flag if ECN is in use (RFC
         3168).
         """
-        self._force = False
+        self._may_exceed_cwnd = False
         """Whether one segment may be retransmitted even if cwnd does not allow it.
 
         That holds for the first one after a timeout, after entering recovery or after the MSS was lowered,
@@ -142,20 +153,24 @@ class Sender:
         """The time from which the RTO counts; before ESTABLISHED, when the first SYN was sent."""
         self._dupacks = 0
         self._reno_sacked = 0
+        """Without SACK, the bytes that have left the network, as estimated from duplicate ACKs."""
         self._cwnd_full = False
-        self._peak = 0
+        """Whether cwnd has held back data since it last grew."""
+        self._peak_flight = 0
         """The most bytes in flight in the last round trip. Slow start may grow cwnd while cwnd is below twice
         this.
         """
         self._peak_end = iss
-        """SND.NXT at the time when the recent maximum of bytes in flight (`_peak`) was recorded.
+        """SND.NXT at the time when the recent maximum of bytes in flight (`_peak_flight`) was recorded.
 
         Once all data before it is acknowledged, that maximum is a round trip old, and the next send replaces
         it.
         """
+
         self._tlp_end = 0
+        """SND.NXT when the unanswered tail loss probe was sent, or 0 without one."""
         self._tlp_retrans = False
-        self._in_retry = False
+        self._has_timed_out = False
         self._undo: CwndUndo | None = None
         self._undone_at = iss
         """SND.UNA at the last undo of a loss recovery that an echoed timestamp showed to be spurious."""
@@ -180,11 +195,12 @@ class Sender:
         Return how many bytes were dropped. If any were, a pending FIN is dropped too, unless `keeps_fin` is
         set.
         """
-        end = max(self.una + keep, self.nxt)
-        dropped = self.queue.end - end
+        new_end = max(self.una + keep, self.nxt)
+        dropped = self.queue.end - new_end
         if dropped <= 0:
             return 0
-        self.queue.truncate(end)
+
+        self.queue.truncate(new_end)
         self.fin = self.fin and keeps_fin
         return dropped
 
@@ -246,6 +262,7 @@ class Sender:
         `window` is the peer's window in bytes, and `wl1` the sequence number of the segment that advertised
         it. `rtt` is -1 if unknown. With `syn_lost`, cwnd starts at one segment and the RTO at 3 s or more.
         """
+        # Our SYN is acknowledged, so its timer stops.
         self.una = self.iss + 1
         self.nxt = max(self.nxt, self.una)
         self.timer = NO_TIMER
@@ -256,6 +273,7 @@ class Sender:
             self.rtt.sample(rtt, now)
         else:
             self.rtt.on_progress()
+
         self.wnd = self.max_wnd = window
         self._wl1 = wl1
         self._wl2 = self.una
@@ -263,8 +281,11 @@ class Sender:
         self.mss = mss
         self.sack_ok = sack_ok
         self._may_probe = sack_ok and self._settings.tlp
+
         self._initial_cwnd = self._settings.initial_cwnd * mss
-        self.cc = ALGORITHMS[self._settings.congestion_control](mss, mss if syn_lost else self._initial_cwnd)
+        cwnd = mss if syn_lost else self._initial_cwnd  # RFC 5681 3.1
+        algorithm = ALGORITHMS[self._settings.congestion_control]
+        self.cc = algorithm(mss, cwnd)
         if syn_lost:
             self.rtt.after_syn_loss(_RTO_AFTER_SYN_LOSS)  # RFC 6298 5.7
 
@@ -299,19 +320,22 @@ class Sender:
         board = self.board
         if not board.lost:
             return None
-        rec = board.next_lost()
-        if rec is None:
+        lost = board.next_lost()
+        if lost is None:
             return None
+
         mss = self.mss
-        size = rec.end - rec.seq
-        space = self.cc.cwnd - self.pipe()
-        if self._force:
-            space = max(space, mss)
-        if space < mss and space < size:
+        size = lost.end - lost.seq
+        cwnd_space = self.cc.cwnd - self.pipe()
+        if self._may_exceed_cwnd:
+            cwnd_space = max(cwnd_space, mss)
+        if cwnd_space < mss and cwnd_space < size:
             return None
+
         if tso:
             limit = min(limit, self._half_window())
-        return rec, min(size, max(space - space % mss, mss), limit)
+        whole_segments = max(cwnd_space - cwnd_space % mss, mss)
+        return lost, min(size, whole_segments, limit)
 
     def _half_window(self) -> int:
         """Return the size of the largest GSO packet to send: half of cwnd, in whole segments, but at least
@@ -331,22 +355,30 @@ class Sender:
         queued = self.queue.end - self.nxt
         if queued <= 0:
             return 0, 0
+
         mss = self.mss
         cwnd = self.cc.cwnd
         flight = self.nxt - self.una
-        if tso and queued > mss and cwnd < limit + limit:
+        if tso and queued > mss and cwnd < 2 * limit:
             limit = self._half_window()
+
+        # Both the peer's window and cwnd limit us.
         board = self.board
         wnd_space = self.wnd - flight
         cwnd_space = cwnd - flight + board.sacked + board.lost + self._reno_sacked  # cwnd - pipe()
         space = wnd_space if wnd_space < cwnd_space else cwnd_space
+
+        # All queued data fits.
         if space >= queued:
             if queued > limit:
-                return limit, min((queued - 1) // limit, count)  # the end of the queue may need a FIN or PSH
+                # The last piece is left for another call, because it may need FIN or PSH.
+                return limit, min((queued - 1) // limit, count)
             tail = queued % mss
             if tail and flight and not self.nodelay and not self.fin:
-                return queued - tail, 1  # Nagle (RFC 9293 3.7.4)
+                return queued - tail, 1  # Nagle: a partial segment waits for an ACK (RFC 9293 3.7.4)
             return queued, 1
+
+        # Only a part fits: send whole pieces, or else whole segments.
         if cwnd_space <= wnd_space:
             self._cwnd_full = True
         if space >= limit:
@@ -356,8 +388,11 @@ class Sender:
             if tso and flight and self._should_defer(size, flight, limit, queued):
                 return 0, 0
             return size, 1
-        if space < mss and wnd_space == space and space > 0 and not flight and space * 2 >= self.max_wnd:
-            return space, 1  # sender SWS avoidance, condition (3) of RFC 9293 3.8.6.2.1
+
+        # Less than a segment fits. That is sent only to a peer whose window has never been much larger
+        # (silly window avoidance, condition 3 of RFC 9293 3.8.6.2.1).
+        if space > 0 and space == wnd_space and not flight and space * 2 >= self.max_wnd:
+            return space, 1
         return 0, 0
 
     def restart_after_idle(self, now: Micros) -> None:
@@ -382,17 +417,25 @@ class Sender:
         """Record that `count` pieces of `size` new bytes were sent; a FIN counts as a byte."""
         start = self.nxt
         una = self.una
-        end = self.nxt = start + count * size
+        end = start + count * size
+        self.nxt = end
+
+        # Each piece gets a record. Only the last can have had PSH.
         if count > 1:
             for seq in range(start, end - size, size):
                 self.board.on_sent(seq, seq + size, now)
-        self.board.on_sent(end - size, end, now, self.push and end >= self.queue.end)
+        has_push = self.push and end >= self.queue.end
+        self.board.on_sent(end - size, end, now, has_push)
+
+        # The peak is replaced by a higher one, or when it is a round trip old.
         flight = end - una
-        if flight >= self._peak or una >= self._peak_end:
-            self._peak = flight
+        if flight >= self._peak_flight or una >= self._peak_end:
+            self._peak_flight = flight
             self._peak_end = end
-        if start == una:
-            self._rto_base = self.stalled_since = now
+
+        if start == una:  # nothing was in flight, so the timeouts count from now
+            self._rto_base = now
+            self.stalled_since = now
             self.probes = 0
         if self.mode is RECOVERY:
             self._prr.on_sent(count * size)
@@ -400,7 +443,7 @@ class Sender:
 
     def on_retransmit(self, rec: SentSegment, size: int, now: Micros) -> None:
         self.board.on_retransmit(rec, size, now)
-        self._force = False
+        self._may_exceed_cwnd = False
         if self.mode is RECOVERY:
             self._prr.on_sent(size)
         if self.timer_at == NEVER or (self.mode is RECOVERY and rec.seq == self.una):
@@ -410,43 +453,50 @@ class Sender:
     # --- ACKs ---
 
     def receive(self, seg: Segment, ts: Timestamps, now: Micros) -> int:
-        """Process ACK number, window and SACK blocks of an acceptable segment; return how far SND.UNA
-        moved."""
+        """Process ACK number, window and SACK blocks of an acceptable segment.
+
+        Return how far SND.UNA has moved.
+        """
         una = self.una
         ack = seg.ack
         acked = ack - una
+
+        blocks = _NO_BLOCKS
+        dsack_bytes = 0
+        if seg.sack and self.sack_ok:
+            blocks, dsack_bytes = read_blocks(seg.sack, una, ack, self.nxt)
+
         if acked < 0:  # a later ACK has overtaken it, but its SACK blocks may be new
-            blocks = read_blocks(seg.sack, una, ack, self.nxt)[0] if seg.sack and self.sack_ok else _NO_BLOCKS
             blocks = [(max(left, una), right) for left, right in blocks if right > una]
             if blocks:
-                self.on_ack(una, blocks, 0, False, -1, now)
+                self.on_ack(una, blocks, dsack=0, duplicate=False, echo=-1, now=now)
             return 0
-        duplicate = not acked and not seg.length and self.nxt > una and seg.window << self.wscale == self.wnd
-        blocks = _NO_BLOCKS
-        dsack = 0
-        if seg.sack and self.sack_ok:
-            blocks, dsack = read_blocks(seg.sack, una, ack, self.nxt)
-        if not self.on_header(seg.seq, ack, seg.window, now, not (blocks or dsack or duplicate)):
-            echo = ts.age(seg.ts_ecr, now) if seg.ts_val >= 0 else -1
-            self.on_ack(ack, blocks, dsack, duplicate, echo, now)
+
+        # A duplicate ACK says nothing new while data is in flight (RFC 5681 section 2).
+        has_same_window = seg.window << self.wscale == self.wnd
+        is_duplicate = not acked and not seg.length and has_same_window and self.nxt > una
+
+        is_plain = not (blocks or dsack_bytes or is_duplicate)
+        if not self.on_header(seg.seq, ack, seg.window, now, is_plain):
+            echo_age = ts.age(seg.ts_ecr, now) if seg.ts_val >= 0 else -1
+            self.on_ack(ack, blocks, dsack_bytes, is_duplicate, echo_age, now)
         return acked
 
-    def on_header(self, seq: int, ack: int, field: int, now: Micros, plain: bool = True) -> bool:
-        """Process a segment's window field (`field`, unscaled), and its ACK number if that needs no loss
-        recovery.
+    def on_header(self, seq: int, ack: int, window_field: int, now: Micros, plain: bool = True) -> bool:
+        """Process a segment's window, and its ACK number if that needs no loss recovery.
 
         Return False if the caller must still pass the ACK to `on_ack`, which does loss recovery. `plain` says
-        that the segment has no SACK blocks and is no duplicate ACK. A segment older than the last one that
-        updated SND.WND does not change the window.
+        that the segment has no SACK blocks and is no duplicate ACK.
 
         This is the fast path of nearly every ACK, so it is not split into calls.
         """
+        # A segment older than the last window update must not undo it (SND.WL1 and SND.WL2 of RFC 9293).
         if seq > self._wl1 or (ack >= self._wl2 and seq == self._wl1):
             self._wl1 = seq
             self._wl2 = ack
-            window = field << self.wscale
+            window = window_field << self.wscale
             if window != self.wnd:
-                if window > self.wnd and self.timer is PERSIST:
+                if window > self.wnd and self.timer is PERSIST:  # it has opened: stop probing it
                     self.timer = NO_TIMER
                     self.timer_at = NEVER
                     self.probes = 0
@@ -456,10 +506,15 @@ class Sender:
                     self.max_wnd = window
         if self.retries and (self.timer is PERSIST or not self.wnd):
             self.retries = 0  # a peer that acknowledges window probes is alive (RFC 9293 3.8.6.1)
+
+        if not plain:
+            return False
         acked = ack - self.una
+        if not acked:
+            return True
+
+        # Any sign of loss or reordering needs `on_ack`.
         board = self.board
-        if not acked or not plain:
-            return plain
         if (
             board.sacked
             or board.lost
@@ -469,21 +524,28 @@ class Sender:
             or self.timer is REORDER
         ):
             return False
+
+        # Free the acknowledged data, and take an RTT sample from it.
         self.una = ack
-        last = board.ack_plain(ack)
-        if last is not None:
-            self._delivered_at = last.at
-            self._delivered_end = last.end
+        last_acked = board.ack_plain(ack)
+        if last_acked is not None:
+            self._delivered_at = last_acked.at
+            self._delivered_end = last_acked.end
             if self._rack is not None:
-                self._rack.on_plain(last, now)
-            self.rtt.sample(now - last.at, now)
+                self._rack.on_plain(last_acked, now)
+            self.rtt.sample(now - last_acked.at, now)
         elif self.rtt.backoff:
             self.rtt.on_progress()
         self.queue.release(ack)
+
+        # cwnd grows only while it limits us, or in slow start up to twice what was in flight.
         cc = self.cc
-        if self._cwnd_full or (cc.cwnd < cc.ssthresh and cc.cwnd < 2 * self._peak):
+        if self._cwnd_full or (cc.cwnd < cc.ssthresh and cc.cwnd < 2 * self._peak_flight):
             self._cwnd_full = False
-            cc.on_ack(acked if self._hystart is None else self._limit_growth(acked), now, self.rtt.srtt)
+            counted_bytes = acked if self._hystart is None else self._limit_growth(acked)
+            cc.on_ack(counted_bytes, now, self.rtt.srtt)
+
+        # After this progress, the timer starts again, or stops if nothing is in flight (RFC 6298 5.2, 5.3).
         self._dupacks = self.retries = self.probes = 0
         self._rto_base = now
         if self.nxt > ack:
@@ -508,9 +570,11 @@ class Sender:
         acked = ack - self.una
         sacked_before = board.sacked
         lost_before = board.lost_ever
-        fresh: list[SentSegment] = []
+
+        # Find what the peer has newly got: by the ACK number, and then by SACK.
+        delivered_records: list[SentSegment] = []
         if acked > 0:
-            fresh = board.ack(ack)
+            delivered_records = board.ack(ack)
             self.una = ack
             self.queue.release(min(ack, self.queue.end))
             self.retries = self.probes = 0
@@ -519,12 +583,16 @@ class Sender:
             if self.mode is not OPEN:
                 self._tlp_end = 0  # recovery continues and may send another probe
             self.stalled_since = now if self.nxt > ack else NEVER
-            self._reno_sacked = max(self._reno_sacked - acked + self.mss, 0) if self._reno_sacked else 0
-        in_order = len(fresh)
+            if self._reno_sacked:
+                # Duplicate ACKs have already reported all of these bytes but the missing segment.
+                self._reno_sacked = max(self._reno_sacked - acked + self.mss, 0)
+        in_order_count = len(delivered_records)
         for start, end in sack:
-            fresh += board.sack(start, end)
-        self._measure(fresh, in_order, echo, now)
-        delivered = acked + board.sacked - sacked_before
+            delivered_records += board.sack(start, end)
+        self._measure(delivered_records, in_order_count, echo, now)
+        delivered_bytes = acked + board.sacked - sacked_before
+
+        # The ACK may end a recovery, or show that it was needless.
         if dsack:
             self.rack.on_dsack(self.nxt, self.una)
             if self._undo is not None:
@@ -535,35 +603,46 @@ class Sender:
         self._on_tlp_ack(ack, dsack > 0, duplicate and not sack, now)
         self._leave_recovery(acked, now)
         self._undo_by_dsack()
+
+        # It may also show a new loss.
         self._find_losses(acked, now)
         if self.mode is OPEN and board.lost:
             self._enter_recovery(now)
-        self._grow(acked, delivered, board.lost_ever > lost_before, now)
+
+        has_new_loss = board.lost_ever > lost_before
+        self._update_cwnd(acked, delivered_bytes, has_new_loss, now)
         self.arm(now)
 
-    def _measure(self, fresh: list[SentSegment], in_order: int, echo: Micros, now: Micros) -> None:
-        """Take an RTT sample (RFC 6298 section 3) and update RACK by the newly delivered records `fresh`.
+    def _measure(
+        self, delivered: list[SentSegment], in_order_count: int, echo_age: Micros, now: Micros
+    ) -> None:
+        """Take an RTT sample (RFC 6298 section 3) and update RACK by the newly `delivered` records.
 
-        The first `in_order` of them were acknowledged, the others SACKed. `echo` is the age of the echoed
-        timestamp, or -1. It is that of an in-order segment (RFC 7323 4.3), so it says nothing about SACKed
-        ones.
+        The first `in_order_count` of them were acknowledged, the others SACKed. `echo_age` is the age of the
+        echoed timestamp, or -1.
         """
         sample = -1
         resent_at = -1
-        for index, rec in enumerate(fresh):
-            if rec.retrans and index < in_order and echo > now - rec.at + MILLISECOND:
-                resent_at = max(resent_at, rec.at)
-                continue  # an earlier transmission was delivered (RFC 8985 6.2 step 2)
-            self.rack.on_delivered(rec, self.rtt, now)
-            if not rec.retrans:
-                sample = now - rec.at
-            elif rec.at > resent_at:
-                resent_at = rec.at
+        for index, sent in enumerate(delivered):
+            age = now - sent.at
+            if not sent.retrans:
+                sample = age
+            else:
+                if sent.at > resent_at:
+                    resent_at = sent.at
+                # An older echo shows that an earlier transmission was delivered (RFC 8985 6.2 step 2).
+                # The echo is that of an in-order segment, so it says nothing about SACKed ones.
+                if index < in_order_count and echo_age > age + MILLISECOND:
+                    continue
+            self.rack.on_delivered(sent, self.rtt, now)
+
         if resent_at >= 0:
-            # Records sent once were acknowledged only after the retransmission, so their age is not an RTT
-            # sample. Nor is there one if the echoed timestamp is older than the last retransmission: it
-            # belongs to an earlier transmission.
-            sample = now - resent_at if 0 <= echo <= now - resent_at + MILLISECOND else -1
+            # Records that were sent once have waited for the retransmission, so their age is no RTT. That of
+            # the retransmission is one, if the echo shows that this ACK is for it (Karn's algorithm).
+            age = now - resent_at
+            is_for_retransmission = 0 <= echo_age <= age + MILLISECOND
+            sample = age if is_for_retransmission else -1
+
         if sample >= 0:
             self.rtt.sample(sample, now)
 
@@ -596,7 +675,7 @@ class Sender:
     def _enter_recovery(self, now: Micros) -> None:
         self.mode = RECOVERY
         self._recover = self.nxt
-        self._force = True
+        self._may_exceed_cwnd = True
         self._prr = Prr(self.flight)
         self._save_window(now)
         self.cc.on_congestion(self.flight, now)
@@ -604,25 +683,30 @@ class Sender:
         self._tlp_end = 0
 
     def _leave_recovery(self, acked: int, now: Micros) -> None:
+        """End a loss recovery once all that was in flight at its start is acknowledged."""
         if self.mode is OPEN or self.una < self._recover:
             return
+
         if self.mode is RECOVERY:
             self.cc.reduce()
             self.rack.on_recovered()
         if self._undo is not None:
             self._undo.on_recovered(self.nxt)
+
         self.mode = OPEN
-        self._in_retry = False
+        self._has_timed_out = False
         self._reno_sacked = 0
 
-    def _grow(self, acked: int, delivered: int, new_loss: bool, now: Micros) -> None:
+    def _update_cwnd(self, acked: int, delivered: int, new_loss: bool, now: Micros) -> None:
+        """Adjust cwnd after an ACK: by PRR during fast recovery (RFC 6937), and otherwise by growth."""
         cc = self.cc
         if self.mode is RECOVERY:
             advanced = acked > 0 and not new_loss
             cc.set_cwnd(self._prr.window(self.pipe(), cc.ssthresh, delivered, self.mss, advanced))
         elif acked > 0:
-            slow = cc.cwnd < cc.ssthresh
-            if self.mode is LOSS or self._cwnd_full or (slow and cc.cwnd < 2 * self._peak):
+            # A window that the application does not use must not grow.
+            is_used = self._cwnd_full or (cc.cwnd < cc.ssthresh and cc.cwnd < 2 * self._peak_flight)
+            if is_used or self.mode is LOSS:
                 self._cwnd_full = False
                 cc.on_ack(self._limit_growth(acked), now, self.rtt.srtt)
 
@@ -661,14 +745,17 @@ class Sender:
         """Return the record of the segment in flight that was sent last, and its size, to repeat it as a tail
         loss probe. Return None if nothing is in flight.
         """
+        # The records in flight form a ring in the order of sending, with `ring` as its sentinel.
         board = self.board
         last = board.ring.older
         if last is board.ring:
             return None
-        if last.seq == self.queue.end and last.older is not board.ring:
-            last = last.older  # not a FIN without data: few receivers SACK it
+
+        is_bare_fin = last.seq == self.queue.end
+        if is_bare_fin and last.older is not board.ring:
+            last = last.older  # few receivers SACK a FIN without data
         if last.end - last.seq > self.mss:
-            last = board.split(last, last.end - self.mss)
+            last = board.split(last, last.end - self.mss)  # a probe is one segment
         return last, last.end - last.seq
 
     def on_probe_sent(self, retransmission: bool) -> None:
@@ -680,7 +767,7 @@ class Sender:
         data is already marked lost.
         """
         self.on_probe_sent(retransmission=False)
-        self._force = self.board.lost > 0
+        self._may_exceed_cwnd = self.board.lost > 0
 
     def take_probe(self) -> SendTimer:
         """Return the kind of probe that is due now (TLP, PERSIST or NONE), and clear that request."""
@@ -696,10 +783,13 @@ class Sender:
         blocks.
         """
         if not self._tlp_end or ack < self._tlp_end:
-            return
+            return  # there is no probe, or this ACK is from before it
+
         if not self._tlp_retrans or dsack:
-            self._tlp_end = 0
+            self._tlp_end = 0  # the probe had new data, or was needless
         elif ack > self._tlp_end:
+            # Later data is acknowledged, and the probe was not reported as a duplicate: the original was
+            # lost.
             self._tlp_end = 0
             if self.mode is OPEN:
                 self.cc.on_congestion(max(self.flight, self.cc.cwnd), now)
@@ -712,10 +802,8 @@ class Sender:
     def arm(self, now: Micros) -> None:
         """Choose and set the timer after data was sent or acknowledged; stop it if nothing is in flight.
 
-        A running RACK reordering timer stays. Otherwise a tail loss probe, if enabled, precedes the RTO once
-        per flight. As in RFC 9002 6.2, this includes recovery, because the last segment in flight may be a
-        lost retransmission. There is no probe before the first RTT sample, during the RTO's backoff, or while
-        data is SACKed outside recovery.
+        A tail loss probe precedes the RTO once per flight. As in RFC 9002 6.2, this includes recovery,
+        because the last segment in flight may be a lost retransmission.
         """
         flight = self.nxt - self.una
         if not flight:
@@ -723,27 +811,31 @@ class Sender:
             self.timer_at = NEVER
             return
         if self.timer is REORDER:
-            return
+            return  # RACK is about to decide whether data is lost
+
         rtt = self.rtt
         settings = self._settings
         if (
             not self._may_probe
-            or rtt.backoff
-            or self._tlp_end
-            or not rtt.srtt
-            or (self.board.sacked and self.mode is OPEN)
+            or rtt.backoff  # the RTO has already expired
+            or self._tlp_end  # this flight has had its probe
+            or not rtt.srtt  # there is no RTT sample yet
+            or (self.board.sacked and self.mode is OPEN)  # RACK can detect this loss
         ):
             self.timer = RTO
             self.timer_at = self._rto_base + rtt.current_rto()
             return
-        pto = 2 * rtt.srtt  # RFC 8985 7.2
+
+        probe_timeout = 2 * rtt.srtt  # RFC 8985 7.2
         if flight <= self.mss:
-            pto += settings.tlp_max_ack_delay
-        if pto < settings.tlp_min:
-            pto = settings.tlp_min
+            probe_timeout += settings.tlp_max_ack_delay  # the peer may delay the ACK of a single segment
+        if probe_timeout < settings.tlp_min:
+            probe_timeout = settings.tlp_min
+
+        probe_at = now + probe_timeout
         rto_at = self._rto_base + rtt.rto
         self.timer = TLP
-        self.timer_at = now + pto if now + pto < rto_at else rto_at
+        self.timer_at = probe_at if probe_at < rto_at else rto_at
 
     def arm_persist(self, now: Micros) -> None:
         """Set the persist timer: data waits for the window to open, and the window update may get lost."""
@@ -762,6 +854,7 @@ class Sender:
         timer = self.timer
         self.timer = NO_TIMER
         self.timer_at = NEVER
+
         if timer is RTO:
             self._on_rto(now)
         elif timer is TLP:
@@ -774,18 +867,22 @@ class Sender:
             self._run_rack(now)
             if self.mode is OPEN and self.board.lost:
                 self._enter_recovery(now)
-                self._grow(0, 0, True, now)
+                self._update_cwnd(acked=0, delivered=0, new_loss=True, now=now)
             self.arm(now)
 
     def _on_rto(self, now: Micros) -> None:
         """Process a retransmission timeout (RFC 6298 5.4 to 5.7, RFC 8985 6.3)."""
         board = self.board
         cc = self.cc
-        if not self._in_retry:
+
+        # Only the first timeout of a recovery lowers ssthresh (RFC 5681 3.1).
+        if not self._has_timed_out:
             self._save_window(now)
             cc.on_rto(self.flight, now)
         cc.set_cwnd(self.mss)
-        self._in_retry = self._force = True
+        self._has_timed_out = True
+        self._may_exceed_cwnd = True
+
         self.mode = LOSS
         self._recover = self.nxt
         self.retries += 1
@@ -793,12 +890,16 @@ class Sender:
         self._rto_base = now
         self._dupacks = self._reno_sacked = self._tlp_end = 0
         self.cwr_pending = True
+
+        # SACKed data at SND.UNA should have been acknowledged, so the peer has dropped it (RFC 2018 8).
         if board.records and board.records[0].state == SACKED:
             board.forget_sacks()
+
+        # All data whose ACK is overdue counts as lost, and the first segment in any case.
         ring = board.ring
         timeout = self.rack.rtt + self.rack.reo_wnd(self.rtt, True, 0)
-        while (rec := ring.newer) is not ring and rec.at + timeout <= now:
-            board.mark_lost(rec)
+        while (oldest := ring.newer) is not ring and oldest.at + timeout <= now:
+            board.mark_lost(oldest)
         board.mark_first_lost(self.mss)
         self.arm(now)
 
@@ -810,22 +911,23 @@ class Sender:
     def _undo_by_echo(self, echo: Micros, now: Micros) -> None:
         """End recovery and restore cwnd if the echoed timestamp, whose age is `echo`, shows that the
         retransmission was spurious (RFC 3522, RFC 4015).
-
-        The undo visits each record that is marked lost. So it is skipped if there are more of them than 32
-        plus the segments acknowledged since the last undo; otherwise a hostile peer could force a walk over
-        all records with each ACK.
         """
         undo = self._undo
         if undo is None or not undo.echo_is_older(echo, now) or self.mode is OPEN:
             return
-        if self.board.marked > _FEW_RECORDS + (self.una - self._undone_at) // self.mss:
+
+        # An undo visits each record that is marked lost. A hostile peer must not force that with each ACK, so
+        # the work is limited by the progress since the last undo.
+        acked_segments = (self.una - self._undone_at) // self.mss
+        if self.board.marked > _FEW_RECORDS + acked_segments:
             return
         self._undone_at = self.una
+
         if self.mode is RECOVERY:
             self.rack.on_reordering()
         self.mode = OPEN
-        self._in_retry = False
-        self._force = False
+        self._has_timed_out = False
+        self._may_exceed_cwnd = False
         self.board.unmark_lost()
         self._restore(undo)
 
@@ -846,13 +948,16 @@ class Sender:
         """Use another MSS after the path MTU has changed; larger segments count as lost (RFC 1191 6.4)."""
         if mss == self.mss:
             return
+
         is_smaller = mss < self.mss
         self.mss = mss
         self.cc.on_mss(mss)
+
+        # They are retransmitted at once. cwnd stays, because this loss is no sign of congestion.
         if is_smaller and self.board.mark_larger_lost(mss):
             self.mode = LOSS
             self._recover = self.nxt
-            self._force = True
+            self._may_exceed_cwnd = True
 
     def clear(self) -> None:
         self.board.clear()

@@ -44,6 +44,7 @@ from juneau.netstack.wire import tcp
 from juneau.netstack.wire.checksum import ones_sum
 from juneau.netstack.wire.compiled_header_reader import IS_COMPILED, tcp_header, timestamp_words
 from juneau.netstack.wire.icmp import IcmpErrorKind
+from juneau.netstack.wire.ipv4 import PROTO_TCP
 from juneau.netstack.wire.tcp import ACK, FIN, PSH, RST, SYN
 
 if TYPE_CHECKING:
@@ -55,7 +56,9 @@ _unpack_header: Final[Callable[[Buffer], tuple[int, int, int, int, int, int, int
 )
 _unpack_timestamp: Final[Callable[[Buffer, int], tuple[int, int, int]]] = tcp.TIMESTAMP_WORDS.unpack_from
 _TIMESTAMP_LAYOUT: Final = tcp.TIMESTAMP_LAYOUT
-_TIMESTAMP_OFFSET: Final = 20
+_FIXED_HEADER_BYTES: Final = 20
+_TIMESTAMP_HEADER_BYTES: Final = 32
+"""The size of a header whose only option is a timestamp, with its padding."""
 _PSH_FIN: Final = PSH | FIN
 _ACK_PSH_FIN: Final = ACK | PSH | FIN
 _QUANTUM: Final = 8
@@ -94,47 +97,59 @@ class TcpLayer(TcpContext):
         This runs for each segment, so it parses the header itself instead of calling `tcp.parse`.
         """
         size = len(segment)
-        if size < 20:
+        if size < _FIXED_HEADER_BYTES:
             self.counters.drop("tcp.drop.malformed")
             return
+
         src_port, dst_port, seq, ack, offset_flags, window, _, _ = (
             tcp_header(segment) if IS_COMPILED and isinstance(segment, bytes) else _unpack_header(segment)
         )
-        header = offset_flags >> 10 & 0x3C
-        if header < 20 or header > size:
+        header_bytes = (offset_flags >> 12) * 4
+        if header_bytes < _FIXED_HEADER_BYTES or header_bytes > size:
             self.counters.drop("tcp.drop.malformed")
             return
-        if not csum_ok and (src + dst + 6 + size + ones_sum(segment)) % 0xFFFF:
+
+        # With its pseudo-header, a valid segment adds up to a multiple of 0xFFFF (RFC 1071).
+        if not csum_ok and (src + dst + PROTO_TCP + size + ones_sum(segment)) % 0xFFFF:
             self.counters.drop("tcp.drop.checksum")
             return
+
         self.now = now
         flags = offset_flags & 0x1FF
-        payload = segment[header:] if size > header else b""
-        if header == 32:
+        payload = segment[header_bytes:] if size > header_bytes else b""
+
+        # Nearly every segment has no options, or only a timestamp. These need no parser.
+        if header_bytes == _TIMESTAMP_HEADER_BYTES:
             layout, ts_val, ts_ecr = (
-                timestamp_words(segment, _TIMESTAMP_OFFSET)
+                timestamp_words(segment, _FIXED_HEADER_BYTES)
                 if IS_COMPILED and isinstance(segment, bytes)
-                else _unpack_timestamp(segment, _TIMESTAMP_OFFSET)
+                else _unpack_timestamp(segment, _FIXED_HEADER_BYTES)
             )
-            usual = layout == _TIMESTAMP_LAYOUT
+            has_usual_options = layout == _TIMESTAMP_LAYOUT
         else:
             ts_val = -1
             ts_ecr = 0
-            usual = header == 20
+            has_usual_options = header_bytes == _FIXED_HEADER_BYTES
+
         flow: Any = (dst, dst_port, src, src_port)
         entry = self._table.get(flow)  # equal to, and hashed as, a FourTuple
         if (
-            usual  # no options, or only a timestamp
-            and (flags | _PSH_FIN) == _ACK_PSH_FIN
+            has_usual_options
+            and (flags | _PSH_FIN) == _ACK_PSH_FIN  # ACK, and at most PSH and FIN beside it
             and type(entry) is TcpConnection
             and entry._fast
             and receive_predicted(entry, seq, ack, flags & FIN, window, payload, ts_val, path, now)
         ):
             return
-        options = None if usual and not flags & SYN else tcp.parse_options(segment[20:header])
-        if options is not None:
+
+        # Header prediction has failed, so the segment takes all steps of RFC 9293.
+        options = None
+        if flags & SYN or not has_usual_options:
+            options = tcp.parse_options(segment[_FIXED_HEADER_BYTES:header_bytes])
             ts_val, ts_ecr = options.timestamps or (-1, 0)
-        seg = Segment(seq, ack, flags, window, payload, path, tos & 3, ts_val, ts_ecr, options)
+        ecn = tos & 3
+        seg = Segment(seq, ack, flags, window, payload, path, ecn, ts_val, ts_ecr, options)
+
         if entry is None:
             self._receive_new(new_tuple(FourTuple, flow), seg, now, None)
         elif isinstance(entry, TcpConnection):
@@ -148,13 +163,19 @@ class TcpLayer(TcpContext):
         If the 4-tuple was in TIME-WAIT, `after` is the old connection's SND.NXT, beyond which the new ISN
         must be. Otherwise it is None.
         """
-        wildcard = 0 if flow[0] <= MAX_IPV4 else ANY_IPV6
-        listener = self._listeners.get((flow[0], flow[1])) or self._listeners.get((wildcard, flow[1]))
+        listener = self._listeners.get((flow.local_ip, flow.local_port))
+        if listener is None:
+            wildcard = 0 if flow.local_ip <= MAX_IPV4 else ANY_IPV6
+            listener = self._listeners.get((wildcard, flow.local_port))
+
         if listener is not None:
             listener._receive(flow, seg, now, after)
-        elif self.forwarder is not None and self.forwarder.receive(flow, seg, after):
-            pass
-        elif seg.flags & RST:
+            return
+        if self.forwarder is not None and self.forwarder.receive(flow, seg, after):
+            return
+
+        # The port is closed. A RST gets no reply, or two hosts could reset each other for ever.
+        if seg.flags & RST:
             self.counters.drop("tcp.drop.stray_reset")
         else:
             self.counters.add("tcp.no_connection")
@@ -172,8 +193,10 @@ class TcpLayer(TcpContext):
         conn = self._table.get(flow)
         if not isinstance(conn, TcpConnection):
             return
+
         snd = conn.snd
-        if not (snd.flight and low(seq - snd.una) < snd.flight):
+        is_in_flight = low(seq - snd.una) < snd.flight
+        if not is_in_flight:
             self.counters.drop("tcp.drop.icmp_not_in_flight")
         elif kind is IcmpErrorKind.FRAG_NEEDED:
             self._on_packet_too_big(flow.remote_ip, mtu, now)
@@ -205,17 +228,22 @@ class TcpLayer(TcpContext):
         """Return about `budget` packets to send now, from the connections in round-robin order."""
         out: list[TxPacket] = []
         self.has_urgent_ack = False
+
         replies = self.replies
-        ready = self.senders
         while replies and len(out) < budget:
             out.append(replies.popleft())
-        while ready and (left := budget - len(out)) > 0:
-            source = ready.popleft()
-            source.in_ready_queue = False
-            if not isinstance(source, TcpConnection):
-                source.transmit(now, out)
-            elif output.transmit(source, now, out, left if left < _QUANTUM else _QUANTUM):
-                self._ready(source)
+
+        senders = self.senders
+        while senders and (budget_left := budget - len(out)) > 0:
+            entry = senders.popleft()
+            entry.in_ready_queue = False
+            if isinstance(entry, TcpConnection):
+                quantum = budget_left if budget_left < _QUANTUM else _QUANTUM
+                has_more = output.transmit(entry, now, out, quantum)
+                if has_more:
+                    self._ready(entry)  # at the end of the queue
+            else:  # half-open, or in TIME-WAIT
+                entry.transmit(now, out)
         return out
 
     # --- OPEN (3.10.1) ---
@@ -229,7 +257,9 @@ class TcpLayer(TcpContext):
             raise Misuse(f"listen on {local}: port {local.port}, allowed 0..65535")
         if local in self._listeners:
             raise Misuse(f"listen on {local}: address already in use (close the other listener first)")
-        listener = self._listeners[local] = TcpListener(self, self._half_open, local, backlog, user)
+
+        listener = TcpListener(self, self._half_open, local, backlog, user)
+        self._listeners[local] = listener
         return listener
 
     def _unlisten(self, listener: TcpListener) -> None:
@@ -243,11 +273,13 @@ class TcpLayer(TcpContext):
         Raises Refused at a connection limit or if no ephemeral port is free. Raises Misuse if the 4-tuple is
         in use, a port is invalid, or the addresses are of different families.
         """
-        if not 0 < remote.port < 65_536 or not 0 <= local.port < 65_536:
-            port = remote.port if 0 <= local.port < 65_536 else local.port
-            raise Misuse(f"connect from {local} to {remote}: port {port}, allowed 1..65535")
+        if not 0 <= local.port < 65_536:
+            raise Misuse(f"connect from {local} to {remote}: port {local.port}, allowed 1..65535")
+        if not 0 < remote.port < 65_536:
+            raise Misuse(f"connect from {local} to {remote}: port {remote.port}, allowed 1..65535")
         if is_ipv6(local.ip) != is_ipv6(remote.ip):
             raise Misuse(f"connect from {local} to {remote}: the addresses are of different families")
+
         if self._is_full_for(remote.ip):
             self.counters.add("tcp.connection_limit")
             limits = self.limits
@@ -256,9 +288,12 @@ class TcpLayer(TcpContext):
                 f"connect to {remote}: the limit of {limits.connections} connections, "
                 f"{limits.connections_per_client} to one address, is reached",
             )
+
         flow = self._local_flow(local, remote, now)
         conn = TcpConnection(self, flow, path, self._new_handshake(flow, now), CLOSED, now)
         conn.user = user
+
+        # The next `take_packets` sends the SYN.
         conn._syn_now = True
         transitions.move(conn, Cause.OPEN)
         self._add(conn)
@@ -266,17 +301,20 @@ class TcpLayer(TcpContext):
         return conn
 
     def _local_flow(self, local: Endpoint, remote: Endpoint, now: Micros) -> FourTuple:
+        """Return a free 4-tuple for a new connection, with an ephemeral port if `local` has port 0."""
         if local.port:
             flow = FourTuple(local.ip, local.port, remote.ip, remote.port)
             if not self._claim(flow, now):
                 raise Misuse(f"connect from {local} to {remote}: address already in use")
             return flow
-        low = self.settings.ephemeral_low
-        high = self.settings.ephemeral_high
-        count = high - low + 1
-        start = self._rng.getrandbits(16) % count
-        for step in range(count):
-            port = low + (start + step) % count
+
+        # The search begins at a random port, so that the result is hard to guess (RFC 6056 3.3.1).
+        first_port = self.settings.ephemeral_low
+        last_port = self.settings.ephemeral_high
+        port_count = last_port - first_port + 1
+        start = self._rng.getrandbits(16) % port_count
+        for step in range(port_count):
+            port = first_port + (start + step) % port_count
             flow = FourTuple(local.ip, port, remote.ip, remote.port)
             if (local.ip, port) not in self._listeners and self._claim(flow, now):
                 return flow
@@ -293,8 +331,11 @@ class TcpLayer(TcpContext):
             return True
         if not isinstance(entry, TimeWait) or not entry._ts.on:
             return False
-        if entry.expires_at - self.settings.time_wait + SECOND > now:
+
+        time_wait_began = entry.expires_at - self.settings.time_wait
+        if now - time_wait_began < SECOND:
             return False
+
         self._remove(entry)
         return True
 
@@ -318,13 +359,16 @@ class TcpLayer(TcpContext):
         If `Limits.time_wait` is exceeded, the oldest such record is removed.
         """
         is_ack_due = conn.rcv.ack_now
-        entry = self._time_wait[conn.flow] = TimeWait(self, conn, now)
+        entry = TimeWait(self, conn, now)
+        self._time_wait[conn.flow] = entry
         self._add(entry)
         if is_ack_due:
             self._ready(entry)
+
         if len(self._time_wait) > self.limits.time_wait:
             self.counters.add("tcp.time_wait_overflow")
-            self._remove(next(iter(self._time_wait.values())))
+            oldest = next(iter(self._time_wait.values()))
+            self._remove(oldest)
 
     def _restart_time_wait(self, entry: TimeWait, now: Micros) -> None:
         entry.expires_at = now + self.settings.time_wait
@@ -341,7 +385,7 @@ class TcpLayer(TcpContext):
         The half-open connections of listeners and those in TIME-WAIT are left out. It iterates over a
         snapshot, so connections may open and close meanwhile.
         """
-        return (x for x in tuple(self._table.values()) if isinstance(x, TcpConnection))
+        return (entry for entry in tuple(self._table.values()) if isinstance(entry, TcpConnection))
 
     def listeners(self) -> Iterator[TcpListener]:
         return iter(self._listeners.values())
@@ -359,7 +403,8 @@ class TcpLayer(TcpContext):
 
     def remove_address(self, ip: int, now: Micros) -> None:
         """Abort the connections of the local address `ip`, with Closed events, and close its listeners."""
-        for entry in [x for flow, x in self._table.items() if flow[0] == ip]:
+        entries = [entry for flow, entry in self._table.items() if flow.local_ip == ip]
+        for entry in entries:
             if isinstance(entry, TcpConnection):
                 if entry.state >= SYNCHRONIZED:
                     output.send_reset(entry, now)
@@ -368,12 +413,15 @@ class TcpLayer(TcpContext):
                 entry.reset(now)
             else:
                 self._remove(entry)
-        for listener in [x for x in self._listeners.values() if x.local.ip == ip]:
+
+        listeners = [listener for listener in self._listeners.values() if listener.local.ip == ip]
+        for listener in listeners:
             listener.close(now)
 
     def remove_path(self, path: Path) -> None:
         """End the connections over `path`, with Closed events. Nothing is sent, as the interface is gone."""
-        for entry in [x for x in self._table.values() if x.path == path]:
+        entries = [entry for entry in self._table.values() if entry.path == path]
+        for entry in entries:
             if isinstance(entry, TcpConnection):
                 transitions.finish(entry, CloseReason.ABORTED)
             elif isinstance(entry, HalfOpenConnection):

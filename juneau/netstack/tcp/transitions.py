@@ -77,46 +77,52 @@ def establish(
     `window` is the peer's window in bytes, and `wl1` is the sequence number of the segment that advertised it
     (SND.WL1). `rtt` is -1 if it is unknown. `syn_lost` says that our SYN had to be retransmitted.
     """
-    hs = conn._hs
+    handshake = conn._hs
     snd = conn.snd
-    assert hs is not None
+    assert handshake is not None
+
+    mss = _segment_size(conn, now)
     snd.establish(
-        _segment_size(conn, now), hs.snd_wscale, window, wl1, now, rtt=rtt, sack_ok=hs.sack, syn_lost=syn_lost
+        mss, handshake.snd_wscale, window, wl1, now, rtt=rtt, sack_ok=handshake.sack, syn_lost=syn_lost
     )
     conn._data_at = now
     conn._hs = None
     move(conn, Cause.SYN_ACKED)
+
+    # The application may have asked for these during the handshake.
     if conn.keepalive.on:
         start_keepalive(conn, now)
     if snd.fin:
         move(conn, Cause.CLOSE)
 
 
-def _segment_size(conn: TcpConnection, now: Micros, most: int = 0) -> int:
-    """Return the payload bytes of a full segment for the current path MTU, or for the MTU `most` if that is
-    lower and not 0.
+def _segment_size(conn: TcpConnection, now: Micros, max_mtu: int = 0) -> int:
+    """Return the payload bytes of a full segment for the path MTU, and update what else depends on that MTU.
 
-    Also store in `conn` the most bytes to send at once (`_max_payload`) and, if that MTU is below the link's,
-    when to try larger segments again (`_resize_at`).
+    `max_mtu` is a further limit, unless it is 0.
     """
     layer = conn._layer
-    ip = conn.flow[2]
-    mtu = layer.path_mtus.get(ip, now)
-    if 0 < most < mtu:
-        mtu = most
+    remote_ip = conn.flow.remote_ip
+    mtu = layer.path_mtus.get(remote_ip, now)
+    if 0 < max_mtu < mtu:
+        mtu = max_mtu
+
+    # The path may change, so a reduced MTU is tried again later (RFC 1191 6.3).
     conn._resize_at = NEVER if mtu == layer.link.mtu else now + path_mtu.LIFETIME
-    mss, conn._max_payload = layer._sizes(conn.peer_mss, mtu, conn._ts.on, ip > MAX_IPV4)
+
+    is_ipv6 = remote_ip > MAX_IPV4
+    mss, conn._max_payload = layer._sizes(conn.peer_mss, mtu, conn._ts.on, is_ipv6)
     return mss
 
 
-def on_path_mtu(conn: TcpConnection, now: Micros, most: int = 0) -> None:
+def on_path_mtu(conn: TcpConnection, now: Micros, max_mtu: int = 0) -> None:
     """Fit the segment size to the current path MTU, and retransmit the segments that were too large.
 
-    If `most` is not 0, packets are also limited to that many bytes.
+    If `max_mtu` is not 0, packets are also limited to that many bytes.
     """
     if conn.state < SYNCHRONIZED:
         return
-    mss = _segment_size(conn, now, most)
+    mss = _segment_size(conn, now, max_mtu)
     if mss != conn.snd.mss:
         conn.snd.on_mss(mss)
         conn._layer._ready(conn)
@@ -129,11 +135,12 @@ def fall_back(conn: TcpConnection, mtu: int, now: Micros, *, is_confirmed: bool)
     try has already failed, and the next one waits for two minutes.
     """
     on_path_mtu(conn, now, mtu)
+
     if is_confirmed and conn._fallback is not None:
-        conn._fallback.mtu = 0
+        conn._fallback.mtu = 0  # from now on, the number of timeouts selects the MTU
         conn._resize_at = now + _FALLBACK_LIFETIME
     else:
-        conn._fallback = MtuFallback(mtu, conn.snd.nxt)
+        conn._fallback = MtuFallback(mtu, recover=conn.snd.nxt)
         conn._resize_at = now
 
 
@@ -147,10 +154,14 @@ def try_larger_segments(conn: TcpConnection, now: Micros) -> None:
     fallback = conn._fallback
     if fallback is not None and snd.una < fallback.recover:
         return
+
     on_path_mtu(conn, now)
     if fallback is None:
         return
-    if snd.queue.end - snd.nxt >= snd.mss:
+
+    # The next full segment is the probe: if it times out too, the path is a black hole.
+    unsent_bytes = snd.queue.end - snd.nxt
+    if unsent_bytes >= snd.mss:
         fallback.probe_end = snd.nxt + snd.mss
     else:
         conn._resize_at = now  # too little data for a probe

@@ -44,6 +44,8 @@ second tag, the Pod's ifindex and the ethertype. The two tags mark the addresses
 """
 _MIN_IPV4: Final = 20
 _BULK_BYTES: Final = 16_384
+_BULK_COST: Final = 4
+"""A frame of `_BULK_BYTES` or more uses at least this much of a batch's budget."""
 PROLONGED: Final = 4
 """The most frame budgets that one batch can use. A budget is the number of frames that `read_batch` is asked
 to read. The batch gets another only while it has run for less than `quick_us`.
@@ -106,16 +108,16 @@ class Dispatcher:
         """
         self.last_bytes = 0
         """The size in bytes of the last frame that was read, with all its headers."""
+
         self._counters = counters
         self._vnet_header = vnet_header
         self._gro_protocol = PROTO_UDP if vnet_header else -1
         """The IP protocol that `udp_gro` batches. It is -1 without a vnet header, as checksums must be
         verified then.
         """
-        self._had_more = False
-        """Whether the last batch had several frames. If not, the next one may be a single frame too, so GRO
-        starts only at its second frame.
-        """
+
+        self._last_batch_had_several = False
+        """If not, the next batch may be a single frame too, so GRO starts only at its second frame."""
         self._frame_limits: dict[Callable[[], bytes | None], float] = {}
         """For each queue whose last batch had many datagrams, the number of frames that could have been
         handled in `turn_us`. It limits that queue's next batch. The key is the queue's `read` function.
@@ -132,6 +134,7 @@ class Dispatcher:
         if frame is None:
             return 0
         self.last_bytes = size = len(frame)
+
         path = self._path_of(frame)
         if path is not None:
             touched: dict[int, StackInput] = {}
@@ -155,69 +158,88 @@ class Dispatcher:
         now = monotonic_us()
         touched: dict[int, StackInput] = {}
         flows: udp_gro.BatchesByFlow = {}
-        spare = (PROLONGED - 1) * budget
+
+        spare_budget = (PROLONGED - 1) * budget
         is_shortened = bool(self._frame_limits) and read in self._frame_limits
         if is_shortened:
-            budget, spare = self._shortened(read, budget)
-        left = budget
-        taken = 0
-        gathered = 0
-        clock_at = _CLOCK_EVERY
+            budget, spare_budget = self._shortened_budget(read, budget)
+        budget_left = budget
+
+        frames_read = 0
+        datagrams_read = 0
+        check_clock_at = _CLOCK_EVERY
         path: ReturnPath | None = None
-        headers = b""
+        last_headers = b""
         ip_at = self._ip_at
+
         try:
             # This loop runs for each frame. It stays in one function, because a call would cost more.
-            while left > 0 and (frame := read()) is not None:
+            while budget_left > 0 and (frame := read()) is not None:
                 self.last_bytes = size = len(frame)
+
+                # GRO: read on while UDP datagrams follow, and group them by flow. Afterwards `frame` is the
+                # first frame that could not be grouped, or None.
                 if (
-                    (taken or self._had_more)
+                    (frames_read or self._last_batch_had_several)
                     and size > udp_gro.PROTOCOL_AT
                     and frame[udp_gro.PROTOCOL_AT] == self._gro_protocol
                 ):
-                    count, frame = udp_gro.gather(flows, chain((frame,), islice(iter(read, None), left - 1)))
-                    taken += count
-                    gathered += count
-                    left -= count
+                    frames = chain((frame,), islice(iter(read, None), budget_left - 1))
+                    count, frame = udp_gro.gather(flows, frames)
+                    frames_read += count
+                    datagrams_read += count
+                    budget_left -= count
                     if frame is not None:
                         self.last_bytes = size = len(frame)
-                    elif left:
+                    elif budget_left:
                         break  # the queue is empty
+
+                # A later frame must not overtake these datagrams. Many flows take long to deliver, which the
+                # time limits below must include.
                 if flows and (frame is not None or len(flows) > _CLOCK_EVERY):
-                    self._deliver_flows(flows, now, touched)  # before the time limits are checked
+                    self._deliver_flows(flows, now, touched)
+
                 if frame is not None:
-                    taken += 1
+                    frames_read += 1
                     # A queue mostly has frames of one Pod, whose headers are equal.
-                    if path is None or size < ip_at + _MIN_IPV4 or frame[:ip_at] != headers:
+                    if path is None or size < ip_at + _MIN_IPV4 or frame[:ip_at] != last_headers:
                         path = self._path_of(frame)
-                        headers = frame[:ip_at]
+                        last_headers = frame[:ip_at]
                     packets = 1 if path is None else self._deliver(frame, size, path, now, touched)
-                    left -= packets if size < _BULK_BYTES or packets > 4 else 4
-                if left <= 0 and spare >= budget and monotonic_us() - now < self._quick_us:
-                    left = budget
-                    spare -= budget
-                elif taken >= clock_at:
-                    clock_at = taken + _CLOCK_EVERY
+                    if size < _BULK_BYTES or packets > _BULK_COST:
+                        budget_left -= packets
+                    else:
+                        budget_left -= _BULK_COST
+
+                # A quick batch is prolonged, and a slow one ends early.
+                if budget_left <= 0 and spare_budget >= budget and monotonic_us() - now < self._quick_us:
+                    budget_left = budget
+                    spare_budget -= budget
+                elif frames_read >= check_clock_at:
+                    check_clock_at = frames_read + _CLOCK_EVERY
                     if monotonic_us() - now >= self._turn_us:
                         break
         finally:
             if flows:
                 self._deliver_flows(flows, now, touched)
             self._settle(touched)
-        self._had_more = taken > 1
-        if gathered >= _MIN_TIMED_FRAMES or (is_shortened and gathered and left <= 0):
-            self._frame_limits[read] = taken * self._turn_us / max(1, monotonic_us() - now)
-        return taken
 
-    def _shortened(self, read: Callable[[], bytes | None], budget: int) -> tuple[int, int]:
+        self._last_batch_had_several = frames_read > 1
+        if datagrams_read >= _MIN_TIMED_FRAMES or (is_shortened and datagrams_read and budget_left <= 0):
+            elapsed_us = max(1, monotonic_us() - now)
+            self._frame_limits[read] = frames_read * self._turn_us / elapsed_us
+        return frames_read
+
+    def _shortened_budget(self, read: Callable[[], bytes | None], budget: int) -> tuple[int, int]:
         """Return the frame budget for the next batch of the queue `read`, reduced to what its last batch has
         shown to fit into `turn_us`.
 
         The second result is the number of further frames that the batch may read if it is quick. None are
         allowed if that number is not positive.
         """
-        most = int(min(max(self._frame_limits.pop(read), _MIN_FRAMES), float(PROLONGED * budget)))
-        return min(budget, most), most - budget
+        frames_per_turn = max(self._frame_limits.pop(read), _MIN_FRAMES)
+        max_frames = int(min(frames_per_turn, float(PROLONGED * budget)))
+        return min(budget, max_frames), max_frames - budget
 
     def _deliver_flows(
         self, flows: udp_gro.BatchesByFlow, now: Micros, touched: dict[int, StackInput]
@@ -226,17 +248,23 @@ class Dispatcher:
         any to `touched`. If a stack does not accept a flow's datagrams together, it gets them one by one.
         """
         path: ReturnPath | None = None
-        front = b""
+        last_front = b""
         for batch in flows.values():
             frames = batch.frames
             for index, frame in enumerate(frames):
-                if path is None or batch.front != front:
+                # Frames with equal link headers are from one Pod, so its path is looked up once.
+                if path is None or batch.front != last_front:
                     path = self._path_of(frame)
-                    front = batch.front
-                if path is not None:
-                    whole = None if index else frames
-                    if self._deliver(frame, len(frame), path, now, touched, whole) > 1:
-                        break  # the stack accepted the whole batch
+                    last_front = batch.front
+                if path is None:
+                    continue
+
+                # The whole flow is offered once, with its first frame.
+                whole_flow = frames if index == 0 else None
+                delivered = self._deliver(frame, len(frame), path, now, touched, whole_flow)
+                if delivered > 1:
+                    break
+
         flows.clear()
 
     def _path_of(self, frame: bytes) -> ReturnPath | None:
@@ -248,12 +276,14 @@ class Dispatcher:
         if len(frame) < self._ip_at + _MIN_IPV4:
             self._drop(frame, "rx.short")
             return None
-        if self._vnet_header and frame[1] and frame[1] not in _GSO_KINDS:
+        gso_type = frame[1] if self._vnet_header else 0
+        if gso_type and gso_type not in _GSO_KINDS:
             self._drop(frame, "rx.gso_kind")
             return None
-        at = self._ip_at - _ETHERNET_BYTES
+
+        ethernet_at = self._ip_at - _ETHERNET_BYTES
         dst_tag, subnet_id, src_tag, ifindex, ethertype = (
-            stamp_fields(frame, at) if IS_COMPILED else _unpack_stamp(frame, at)
+            stamp_fields(frame, ethernet_at) if IS_COMPILED else _unpack_stamp(frame, ethernet_at)
         )
         path = self.paths.get(ifindex)
         if (
@@ -263,6 +293,8 @@ class Dispatcher:
             and ethertype == _ETH_P_IP
         ):
             return path
+
+        # The rest is rare: it finds out which of those checks has failed.
         if src_tag == REJECT_TAG:
             if path is not None and path.subnet_id == subnet_id:
                 self._reject(frame, path)
@@ -285,7 +317,9 @@ class Dispatcher:
             path = self.new_path(ifindex, subnet_id)
             if path:
                 return path
-        if self.defer is None or not self.defer(ifindex, frame):
+
+        is_deferred = self.defer is not None and self.defer(ifindex, frame)
+        if not is_deferred:
             self._drop(frame, "rx.unknown_nic")
         return None
 
@@ -297,11 +331,16 @@ class Dispatcher:
         addresses, in another Subnet, is not delivered, because the stack would serve it.
         """
         stack = self.receiver(path.vpc_id)
-        dst = frame[self._ip_at + 16 : self._ip_at + 20]
-        if isinstance(stack, AsyncStack) and int.from_bytes(dst, "big") not in stack.stack.addresses:
-            touched: dict[int, StackInput] = {}
-            self._deliver(frame, len(frame), path, monotonic_us(), touched)
-            self._settle(touched)
+        if not isinstance(stack, AsyncStack):
+            return
+
+        destination = int.from_bytes(frame[self._ip_at + 16 : self._ip_at + 20], "big")
+        if destination in stack.stack.addresses:
+            return
+
+        touched: dict[int, StackInput] = {}
+        self._deliver(frame, len(frame), path, monotonic_us(), touched)
+        self._settle(touched)
 
     def _deliver(
         self,
@@ -327,26 +366,36 @@ class Dispatcher:
                     self._drop(frame, "rx.no_stack")
                     return 1
                 touched[vpc_id] = stack
+
             if datagrams is not None:
                 try:
                     is_accepted = stack.receive_batch(datagrams, self._ip_at, path, now)
                 except AttributeError as error:
-                    is_accepted = plane_adapters.receive_train(stack, error)(
-                        datagrams, self._ip_at, path, now
-                    )
+                    # A stack that was written for an earlier release has this method under another name.
+                    receive_batch = plane_adapters.receive_train(stack, error)
+                    is_accepted = receive_batch(datagrams, self._ip_at, path, now)
                 if is_accepted:
                     return len(datagrams)
+
+            # Copying a small packet is cheaper than making a view of it.
             packet = frame[self._ip_at :] if size <= COPY_BYTES else memoryview(frame)[self._ip_at :]
             if not self._vnet_header:
                 stack.receive(packet, path, now, False)
-            elif frame[1] not in _GSO_UDP:
+                return 1
+
+            vnet_flags = frame[0]
+            gso_type = frame[1]
+            if gso_type not in _GSO_UDP:
                 # A GSO packet has only partial checksums: there is nothing to verify.
-                stack.receive(packet, path, now, bool(frame[0] & vnet.F_CSUM_OK or frame[1]))
-            else:
-                count = _receive_datagrams(stack, packet, vnet.HEADER.unpack_from(frame)[3], path, now)
-                if count:
-                    return count
-                self._drop(frame, "rx.gso_kind")
+                csum_ok = bool(vnet_flags & vnet.F_CSUM_OK or gso_type)
+                stack.receive(packet, path, now, csum_ok)
+                return 1
+
+            gso_size = vnet.HEADER.unpack_from(frame)[3]
+            count = _receive_datagrams(stack, packet, gso_size, path, now)
+            if count:
+                return count
+            self._drop(frame, "rx.gso_kind")
         except Exception:  # noqa: BLE001
             # Stacks accept any bytes. If one raises because of a bug, other tenants must not be affected.
             self._drop(frame, "rx.stack_error")

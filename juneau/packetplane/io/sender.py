@@ -68,6 +68,7 @@ class Sender:
         sockets = self._sockets
         offload = self._offload
         clock: Callable[[], int] = time.monotonic_ns
+
         began = clock()
         for packet in packets:
             path, header, payload, gso_size, csum_start, csum_offset = packet
@@ -76,31 +77,44 @@ class Sender:
                 if link is None:
                     self._drop(packet, "tx.no_path")
                     continue
-                source = header[12:16]
-                head = path.ether.get(source) or self._ether(path, source)  # type: ignore[attr-defined, arg-type]
+
+                source_ip = header[12:16]
+                link_header = path.ether.get(source_ip) or self._ether(path, source_ip)  # type: ignore[attr-defined, arg-type]
                 if offload:
-                    head = vnet.build(_ETHERNET_BYTES, len(header), gso_size, csum_start, csum_offset) + head
+                    link_header = (
+                        vnet.build(_ETHERNET_BYTES, len(header), gso_size, csum_start, csum_offset)
+                        + link_header
+                    )
+
                 if gso_size:
-                    link.sendmsg((head + header, *payload))
+                    link.sendmsg((link_header + header, *payload))
                 elif len(payload) > 1:  # for one segment, joining costs less than an iovec for each piece
-                    link.send(b"".join((head, header, *payload)))
+                    link.send(b"".join((link_header, header, *payload)))
+                elif payload:
+                    link.send(link_header + header + payload[0])
                 else:
-                    link.send(head + header + payload[0] if payload else head + header)
+                    link.send(link_header + header)
             except OSError as err:
                 self._drop(packet, _reason(err))
+
+            # The kernel runs the Pod's receive path inside our system call, so a Pod can make it slow.
             ended = clock()
             if ended - began > self._slow_ns:
-                self._suspect(path, ended - began, ended)  # type: ignore[arg-type]
+                self._on_slow_send(path, ended - began, ended)  # type: ignore[arg-type]
             began = ended
 
-    def _suspect(self, path: ReturnPath, took_ns: int, now: int) -> None:
+    def _on_slow_send(self, path: ReturnPath, took_ns: int, now: int) -> None:
         """Count a slow send to `path`, which took `took_ns` and ended at `now`.
 
         If slow sends are frequent, wrap the Pod's socket in a `SlowLink`, which measures whether the Pod
         causes them.
         """
         link = self._sockets.get(path)
-        if link is not None and not isinstance(link, SlowLink) and self._slow_calls.add(took_ns, now):
+        if link is None or isinstance(link, SlowLink):
+            return
+
+        are_frequent = self._slow_calls.add(took_ns, now)
+        if are_frequent:
             self._sockets[path] = SlowLink(
                 link,
                 took_ns,
