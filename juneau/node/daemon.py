@@ -139,16 +139,19 @@ class Daemon:
         if self._plane is None:
             await in_thread(self._open_plane)
         assert self._plane is not None
-        host = await in_thread(partial(self._connect_host, self._plane))
-        self.node = Node(self._plane, self._services, host=host, host_netns=self._settings.host_netns)
-        self._plane = None  # the node closes it
+
         settings = self._settings
+        host = await in_thread(partial(self._connect_host, self._plane))
+        self.node = Node(self._plane, self._services, host=host, host_netns=settings.host_netns)
+        self._plane = None  # the node closes it
+
         guard = ingress_guard.IngressGuard(self.node, settings.name)
         await guard.check()
         self._guarding = asyncio.create_task(guard.run(), name="guard the interfaces")
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
+
         workers = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(
             self._packages,
@@ -157,26 +160,32 @@ class Daemon:
             is_takeover=is_takeover,
             cluster_ips=settings.service_cidr,
         )
+
+        # From here on, the store's objects reach the maps and the workers.
         reconciler = self._watch()
         reconciler.attach(self.node)
+        await self._start_control_socket(reconciler)
+
+        if settings.cni is not None:
+            mtu = settings.plane.mtu
+            self._cni = CniService(settings.cni, self._store, reconciler, node=settings.name, mtu=mtu)
+            self._cni.start(cni_listener)
+        elif cni_listener is not None:
+            cni_listener.close()
+        log.info("node %s runs", settings.name)
+
+    async def _start_control_socket(self, reconciler: NodeReconciler) -> None:
+        settings = self._settings
         self._control = ControlSocket(self.node, progress=self.progress, applied=reconciler.applied)
         if settings.cni is not None:
             self._control.health.cni_problem = lambda: self._cni.problem if self._cni else "not started yet"
         await self._control.start(settings.control)
+
         if settings.metrics is not None:
             try:
                 await self._control.serve_metrics(*settings.metrics)
-            except OSError as error:  # Pods are more important
+            except OSError as error:  # a taken port must not keep Pods from starting
                 log.error("serve metrics at %s:%d: %s", *settings.metrics, error)
-        if self._settings.cni is not None:
-            mtu = self._settings.plane.mtu
-            self._cni = CniService(
-                self._settings.cni, self._store, reconciler, node=self._settings.name, mtu=mtu
-            )
-            self._cni.start(cni_listener)
-        elif cni_listener is not None:
-            cni_listener.close()
-        log.info("node %s runs", self._settings.name)
 
     @property
     def settings(self) -> DaemonSettings:
@@ -199,10 +208,11 @@ class Daemon:
         """
         if self._reconciling is not None and self._reconciling.done():
             self._reconciling.result()
-        found = self._reconciler.progress()
+
+        progress = self._reconciler.progress()
         parts = self.node, self.node.workers, self.node.feature(NodePorts)
-        is_idle = found["idle"] and all(part.is_idle for part in parts)
-        return found | {"idle": is_idle, "problem": "; ".join(self.node.problems.values())}
+        is_idle = progress["idle"] and all(part.is_idle for part in parts)
+        return progress | {"idle": is_idle, "problem": "; ".join(self.node.problems.values())}
 
     @property
     def is_ready(self) -> bool:
@@ -238,6 +248,8 @@ class Daemon:
             await asyncio.wait([task])
         if self._control is not None:
             await attempt("stop the control socket", self._control.stop())
+
+        # `start` may have failed at any step. The plane is ours only until the node exists.
         if self._plane is not None:
             plane = self._plane
             await attempt(
@@ -247,6 +259,7 @@ class Daemon:
             await self.node.feature(HealthCheckPorts).close()
             await self.node.feature(NodePorts).close()
             await self.node.close(keep_kernel_state=keep_kernel_state, keep_workers=keep_services)
+
         if not keep_kernel_state:
             name = host_link.ifname(self._settings.plane.tap_name)
             netns = self._settings.host_netns

@@ -68,6 +68,9 @@ class Node:
         """This node's view of the cluster."""
         self.has_synced = False
         """Whether the first `sync` has completed."""
+
+        # A cluster's daemon has no `services` of its own (decision 0105), but its registry still records the
+        # addresses of all processes.
         self._loop = asyncio.get_running_loop()
         self.stacks = Stacks(
             self._loop,
@@ -82,10 +85,12 @@ class Node:
             plane, self.stacks.get, kernel_dns_cache=dns_cache, name_grants=plane.name_grants
         )
         self.host = ServiceHost(self.registry, services, self.view)
+
         self.identities = PodIdentities(plane.path_of)
         self.workers = Workers(
             plane, self.registry, lambda: self.view, [service.name for service in services], self.identities
         )
+
         self._lock = HandoverLock()
         self._syncing = asyncio.Lock()
         in_host_netns = partial(_in_host_netns, host_netns) if host else None
@@ -97,16 +102,18 @@ class Node:
         self.events = self._writer.events
         self.features: Sequence[Feature[Any]] = self._writer.features
         self._uses = change_impact.UsedVpcs(self.view)
+
         self._host_network = HostNetwork(plane, host, host_netns)
         self.problems = self._host_network.problems
         """The current failures to write the host's rules and routes, by readiness check. `restore` retries.
         """
         self.firewall_drops = self._host_network.drops
+
         plane.on_path_removed = self._path_removed
         plane.start(self._loop, self._receiver)
 
     def feature(self, kind: type[_F]) -> _F:
-        return next(each for each in self.features if isinstance(each, kind))
+        return next(feature for feature in self.features if isinstance(feature, kind))
 
     @property
     def is_idle(self) -> bool:
@@ -125,30 +132,36 @@ class Node:
             is_repair = self.has_synced and view is self.view
             self.view = view
             self._uses = change_impact.UsedVpcs(view)
-            failed: list[PlaneError] = []  # raised at the end: they must not stop the services of all VPCs
             for nic in list(view.all(Nic).values()):
                 view.remove(nic)
             for nic in nics:
                 view.put(nic)
-            host = self._host_network.nic(view)
-            await self._writer.resync(view, [*nics, host] if host else nics, failed)
+
+            # Errors are raised only at the end: a full map must not stop the services of all VPCs.
+            errors: list[PlaneError] = []
+            host_nic = self._host_network.nic(view)
+            await self._writer.resync(view, [*nics, host_nic] if host_nic else nics, errors)
             for nic in nics:
                 self.identities.copy_to_path(nic.ifindex)
             self._start_backlogs()
-            with postponed(PlaneError, failed):
+
+            with postponed(PlaneError, errors):
                 await self._host_network.update(view, is_resync=True)
-            with postponed(PlaneError, failed):
+            with postponed(PlaneError, errors):
                 await self._host_network.set_probed(list(view.all(Nic).values()))
+
             if is_repair:
+                # In steps, so that a new Pod does not wait for all Subnets.
                 await self._update_services(self.host.subnets)
             else:
                 await self.host.update(view)
             self.stacks.keep(self.view.vpc_by_id.keys())
             await self.workers.sync(self.problems.get(FIREWALL, ""))
+
             self.has_synced = True
             python_gc_tuning.collect_recent()
-            if failed:
-                raise failed[0]
+            if errors:
+                raise errors[0]
 
     @uninterrupted
     async def put(self, item: Named) -> None:
@@ -158,12 +171,15 @@ class Node:
         """
         async with self._lock:
             old = self.view.put(item)
-            versions = [item] if old is None or old == item else [old, item]
-            if old != item:
+            has_changed = old != item
+            versions = [old, item] if has_changed and old is not None else [item]
+            if has_changed:
                 self._notify_services(versions)
+
             try:
-                await self._program(versions, is_new=old != item)
+                await self._program(versions, is_new=has_changed)
             finally:
+                # Workers get the change even if a map is full, but not if a later one has overtaken it.
                 if isinstance(item, Item) and isinstance(old, Item | None) and self._is_current(item):
                     self.workers.put(item, old)
 
@@ -203,7 +219,10 @@ class Node:
         """
         async with self._lock:
             old = self.view.put(nic)
-            await self._program([nic] if old is None or old == nic else [old, nic])
+            versions = [nic] if old is None or old == nic else [old, nic]
+            await self._program(versions)
+
+            # `_program` may hand the lock over, so the Pod may have been detached meanwhile.
             if self._is_current(nic):
                 await asyncio.to_thread(self.plane.put_nic, nic)
                 self.identities.copy_to_path(nic.ifindex)
@@ -237,28 +256,34 @@ class Node:
         """
         if not self.problems and not await self._missing():
             return self._host_network.take_restored()
+
         async with self._lock:
             had_problems = bool(self.problems)
             repairs = await self._missing()  # the unlocked check may have raced with our own write
-            failed: list[PlaneError] = []
+
+            errors: list[PlaneError] = []
             for repair in repairs:
-                with postponed(PlaneError, failed):
+                with postponed(PlaneError, errors):
                     await repair.restore()
-            if had_problems and not failed:
+            if had_problems and not errors:
                 await self._host_network.retry(self.view)
-            if failed:
-                raise failed[0]
+
+            if errors:
+                raise errors[0]
             return [*self._host_network.take_restored(), *(repair.what for repair in repairs)]
 
     async def _missing(self) -> list[Repair]:
+        """Return a repair for each of our rules, routes and tables that the kernel lacks."""
         repairs = await self._host_network.missing()
+
         rules = self.workers.rules
-        with host_link.failing("check the rules for workers"):
-            if rules is not None and (
-                self.workers.problems or not await asyncio.to_thread(self.workers.has_rules)
-            ):
+        if rules is not None:
+            with host_link.failing("check the rules for workers"):
+                are_intact = not self.workers.problems and await asyncio.to_thread(self.workers.has_rules)
+            if not are_intact:
                 what = f"rules of the nftables table {rules.table}"
                 repairs.insert(0, Repair(what, self.workers.write_rules))
+
         for feature in self.features:
             repairs += await feature.missing()
         return repairs
@@ -280,19 +305,23 @@ class Node:
         object before and after the change, where those exist. `is_new` is False if the object has not
         changed, as in a retry. Raises PlaneError.
         """
-        failed: list[PlaneError] = []  # raised at the end, after the steps that can still be done
+        errors: list[PlaneError] = []  # raised at the end, after the steps that can still be done
+
+        # Services are bound after the new entries are written, and unbound before the old ones are erased.
         uses = self._uses.update(versions)
-        gone = await self._writer.write(self.view, versions, uses, failed, is_new=is_new)
+        obsolete = await self._writer.write(self.view, versions, uses, errors, is_new=is_new)
         self._start_backlogs()
         await self._update_services(change_impact.subnets(self.view, versions, uses))
-        await self._writer.erase(gone)
+        await self._writer.erase(obsolete)
+
         if any(isinstance(item, Vpc) for item in versions):
-            self.stacks.keep(self.view.vpc_by_id.keys())
+            self.stacks.keep(self.view.vpc_by_id.keys())  # this closes the stack of a deleted VPC
         if any(isinstance(item, Item) and self._host_network.depends_on(item) for item in versions):
-            with postponed(PlaneError, failed):
+            with postponed(PlaneError, errors):
                 await self._host_network.update(self.view, changed=versions)
-        if failed:
-            raise failed[0]
+
+        if errors:
+            raise errors[0]
 
     async def _update_services(self, subnets: Collection[str]) -> None:
         names = sorted(subnets)
@@ -357,12 +386,14 @@ class Node:
         for task in self._catching_up.values():
             task.cancel()
         await asyncio.gather(*self._catching_up.values(), return_exceptions=True)
+
         if keep_kernel_state:
             self.plane.keep_bindings()
         if keep_workers:
             await self.workers.release()
         else:
             await self.workers.close(keep_rules=keep_kernel_state)
+
         await attempt("stop the services", self.host.close())
         await attempt("unbind the remaining listeners", self.registry.close())
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration

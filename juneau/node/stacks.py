@@ -66,12 +66,12 @@ class Stacks:
 
     def get(self, vpc_id: int) -> AsyncStack:
         """Return the VPC's stack. It is made when it is first needed."""
-        found = self._stacks.get(vpc_id)
-        if found is None:
-            found = self._new(vpc_id)
-            self._stacks[vpc_id] = found
-            self.on_new(found)
-        return found
+        stack = self._stacks.get(vpc_id)
+        if stack is None:
+            stack = self._new(vpc_id)
+            self._stacks[vpc_id] = stack
+            self.on_new(stack)
+        return stack
 
     def keep(self, vpc_ids: Collection[int]) -> None:
         """Close the stacks of all VPCs except those with these ids."""
@@ -97,7 +97,8 @@ class Stacks:
             secret=secrets.token_bytes(_SECRET_BYTES),
         )
         stack.answers_everywhere = self._answers_everywhere
-        made = AsyncStack(
+
+        async_stack = AsyncStack(
             stack,
             self._send,
             loop=self._loop,
@@ -105,5 +106,6 @@ class Stacks:
             route=lambda ip: self._path_to(vpc_id, ip),
             on_closed=self._closed_connections.add,
         )
-        made.scheduler.contention = self._contention
-        return made
+        # All stacks of this process compete for one event loop.
+        async_stack.scheduler.contention = self._contention
+        return async_stack

@@ -45,13 +45,14 @@ class ConnectionLimiter:
         """
         if self._held >= self.limits.connections:
             self.events["tcp.refused_connections"] += 1
-        elif self._per_client.get(client, 0) >= self.limits.connections_per_client:
+            return False
+        if self._per_client.get(client, 0) >= self.limits.connections_per_client:
             self.events["tcp.refused_per_client"] += 1
-        else:
-            self.events["tcp.accepted"] += 1
-            self.hold(client)
-            return True
-        return False
+            return False
+
+        self.events["tcp.accepted"] += 1
+        self.hold(client)
+        return True
 
     def hold(self, client: str) -> None:
         """Count a connection of the Pod at `client`, or a handler that outlives its connection, without
@@ -62,9 +63,9 @@ class ConnectionLimiter:
 
     def leave(self, client: str) -> None:
         self._held -= 1
-        others = self._per_client.pop(client) - 1
-        if others:
-            self._per_client[client] = others
+        remaining = self._per_client.pop(client) - 1
+        if remaining:
+            self._per_client[client] = remaining
 
 
 class StreamBinding(ConnectionLimiter):
@@ -91,10 +92,11 @@ class StreamBinding(ConnectionLimiter):
         """The connections whose handler was started. Each stays here until both the connection and its
         handler have ended.
         """
+
         self._loop = asyncio.get_running_loop()
-        self._sweep: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._aborted: asyncio.Future[None] = self._loop.create_future()
-        self._arm()
+        self._schedule_idle_check()
 
     def protocol(self) -> Connection:
         return Connection(self, self._loop)
@@ -108,9 +110,10 @@ class StreamBinding(ConnectionLimiter):
         """Reset every connection, cancel the handlers, and stop the idle checks. Return the handlers' tasks,
         so that the caller can await their end with the method `wait`.
         """
-        if self._sweep is not None:
-            self._sweep.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         self._aborted.cancel()
+
         tasks = self._tasks()
         for connection in list(self.connections):
             connection.abort()
@@ -129,16 +132,16 @@ class StreamBinding(ConnectionLimiter):
         if still_running:
             self.events["tcp.handler_would_not_stop"] += still_running
 
-    def _arm(self) -> None:
+    def _schedule_idle_check(self) -> None:
         if self.limits.idle_s > 0:
-            self._sweep = self._loop.call_later(self.limits.idle_s / IDLE_CHECKS, self._abort_idle)
+            self._idle_timer = self._loop.call_later(self.limits.idle_s / IDLE_CHECKS, self._abort_idle)
 
     def _abort_idle(self) -> None:
         for connection in list(self.connections):
             if connection.idle_checks() >= IDLE_CHECKS:
                 self.events["tcp.handler_outlived" if connection.lost else "tcp.idle"] += 1
                 connection.abort()
-        self._arm()
+        self._schedule_idle_check()
 
 
 class Connection(StreamProtocol):
@@ -155,6 +158,7 @@ class Connection(StreamProtocol):
         reader = StreamReader(binding.limit, loop)
         super().__init__(reader, None, loop)
         self.serve(reader)
+
         self._binding = binding
         self.transport: Any = None
         self.task: asyncio.Task[None] | None = None
@@ -173,9 +177,12 @@ class Connection(StreamProtocol):
         if exc is not None and _is_quota_reset(exc):
             # reported here, because the handler may have returned already
             self._failed(f"handler failed: {exc}")
+
         if self._handler_ended or self.task is None or self.task.done():
             self._binding.ended(self)
         else:
+            # The handler runs on, so it still counts towards the limits. Otherwise a Pod could pile up
+            # handlers by resetting its connections.
             self._binding.hold(self.client_ip)
         super().connection_lost(exc)
 
@@ -202,13 +209,14 @@ class Connection(StreamProtocol):
             self.task = context.run(self._loop.create_task, serve, name=_TASK_NAME)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Run the handler. Close the connection if it returns, and reset it if it fails."""
         try:
             await self._binding.handle(reader, writer)
         except asyncio.CancelledError:
             writer.transport.abort()
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise
+                raise  # somebody has cancelled this task, which is no failure
             self._failed("handler failed: it cancelled itself")
         except BaseException as error:  # noqa: BLE001 - a failing handler must not affect others
             self._on_error(error)
@@ -218,7 +226,7 @@ class Connection(StreamProtocol):
             writer.close()
         finally:
             self._handler_ended = True  # `task.done()` is still False here
-            if self.lost:
+            if self.lost:  # `connection_lost` has left this to us
                 self._binding.leave(self.client_ip)
                 self._binding.ended(self)
 

@@ -42,10 +42,10 @@ def reconcile(desired: Mapping[ListenerId, ServiceSpec], running: Mapping[Listen
     """
     stale = [name for name, spec in running.items() if spec != desired.get(name)]
     missing = [name for name, spec in desired.items() if spec != running.get(name)]
-    return [
-        *map(StopBinding, sorted(stale)),
-        *(StartBinding(name, desired[name]) for name in sorted(missing)),
-    ]
+
+    stops = [StopBinding(name) for name in sorted(stale)]
+    starts = [StartBinding(name, desired[name]) for name in sorted(missing)]
+    return [*stops, *starts]
 
 
 class DesiredBindings(NamedTuple):
@@ -82,22 +82,28 @@ def desired_bindings(
     refused: dict[ListenerId, str] = {}
     vpcs: dict[str, str] = {}
     addresses: dict[str, tuple[Vip, ...]] = {}
-    fixed = service.listeners() if listeners is None else ()
+    declared = service.listeners() if listeners is None else ()
     if subnets is None:
         subnets = view.subnets.values()
+
     for subnet in subnets:
         vpc = view.vpcs.get(subnet.vpc)
         if vpc is None or not view.uses(vpc.name) or not service.applies_to(subnet, vpc):
             continue
-        in_vpc = fixed if listeners is None else listeners(vpc.name)
-        names = [ListenerId(service.name, subnet.name, each.proto, each.port) for each in in_vpc]
+
+        vpc_listeners = declared if listeners is None else listeners(vpc.name)
+        names = [
+            ListenerId(service.name, subnet.name, listener.proto, listener.port) for listener in vpc_listeners
+        ]
         try:
             if not is_enabled(subnet):
                 continue
             ip = _address(service, subnet, view)
             mac = members.mac_of(service, subnet, ip)
         except ValueError as error:
-            refused |= dict.fromkeys(names or [without_port(service.name, subnet.name)], str(error))
+            # A service that has opened no port yet must show the error too.
+            for name in names or [without_port(service.name, subnet.name)]:
+                refused[name] = str(error)
             continue
 
         vpcs[subnet.name] = vpc.name
@@ -111,11 +117,14 @@ def desired_bindings(
             specs[name] = ServiceSpec(members.id_of(service), tenant, addr, mac)
             if link_local is None:
                 continue
-            second = name._replace(is_link_local=True)
+
+            link_local_name = name._replace(is_link_local=True)
             if link_local in subnet.cidr:
-                refused[second] = f"the link-local address {link_local} is inside subnet {subnet.name}"
+                refused[link_local_name] = (
+                    f"the link-local address {link_local} is inside subnet {subnet.name}"
+                )
             else:
-                specs[second] = specs[name]._replace(addr=addr._replace(ip=link_local))
+                specs[link_local_name] = specs[name]._replace(addr=addr._replace(ip=link_local))
     return DesiredBindings(specs, refused, vpcs, addresses)
 
 

@@ -49,6 +49,11 @@ class NotRunning(NamedTuple):
     """The service's ports that are open without this life cycle."""
 
 
+class _HeldAddresses(NamedTuple):
+    vips: tuple[Vip, ...]
+    undo: ExitStack
+
+
 class Host(Interface):
     """What a hosted service needs from its `ServiceHost`."""
 
@@ -75,6 +80,7 @@ class HostedService:
         self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
         # PYTEST_CURRENT_TEST has a test's name and parameters, which may contain the address of a Pod.
         self.upstreams = Upstreams(text for name, text in os.environ.items() if name != "PYTEST_CURRENT_TEST")
+
         self.servers: dict[str, OpenServers] = {}
         """The scopes of the service's code, by VPC name or `ALL_VPCS`."""
         self.cycles: dict[str, LifeCycle] = {}
@@ -84,6 +90,7 @@ class HostedService:
         VPC, by VPC name. It is kept to warn if two VPCs share one application.
         """
         self.shares_app = False
+
         self.subnets: dict[str, set[str]] = {}
         """The names of the Subnets where the service has an address, by VPC name."""
         self.vpcs: dict[str, str] = {}
@@ -93,11 +100,12 @@ class HostedService:
         an update.
         """
         self.applied_outcomes = 0
+
         self._host = host
         self._has_vpc_cycles = self.objects is not None or type(service).serve is not VirtualService.serve
         self._stopping: dict[str, asyncio.Task[None]] = {}
-        self._held: dict[str, tuple[tuple[Vip, ...], ExitStack]] = {}
-        """The addresses that answer without a bound port, with their undoing, by Subnet name."""
+        self._held: dict[str, _HeldAddresses] = {}
+        """The addresses that answer without a bound port, by Subnet name."""
 
     # State
 
@@ -106,7 +114,11 @@ class HostedService:
         """Whether what all VPCs need has started."""
         if ALL_VPCS in self.cycles:
             return self.cycles[ALL_VPCS].state is State.RUNNING
-        return self.objects is not None and not (self.objects.shared_members and self.subnets)
+        if self.objects is None:
+            return False  # its `start` has not been called
+
+        # A `VpcService` needs a start only for its shared members, and only once it is in a Subnet.
+        return not (self.objects.shared_members and self.subnets)
 
     @property
     def needs_update(self) -> bool:
@@ -116,27 +128,33 @@ class HostedService:
         return self.cycles[vpc].error if vpc in self.cycles else ""
 
     def not_running(self) -> Iterator[NotRunning]:
+        """Yield an entry for each life cycle that is starting or has failed."""
         if self.needs_update:  # its ports or errors are not in place yet
-            yield NotRunning(self.service_id, 0, "", ())
+            yield NotRunning(self.service_id, vpc_id=0, error="", other_ports=())
+
         for vpc, cycle in self.cycles.items():
             if cycle.state is State.RUNNING:
                 continue
             router = self.servers[vpc].router
-            if router is None:
-                yield NotRunning(self.service_id, 0, cycle.error, ())
+            if router is None:  # the life cycle for all VPCs
+                yield NotRunning(self.service_id, vpc_id=0, error=cycle.error, other_ports=())
             else:
                 other_ports = tuple((listener.proto, listener.port) for listener in self.listeners(ALL_VPCS))
                 yield NotRunning(self.service_id, router.vpc.vpc_id, cycle.error, other_ports)
 
     def is_starting_at(self, vpc: str, ip: int) -> bool:
         """Return whether a client of this address should wait for its port to open."""
+        # The start in a VPC follows the start for all VPCs.
         cycle = self.cycles.get(vpc if self.is_running else ALL_VPCS)
         is_starting = self.needs_update if cycle is None else cycle.state in (State.WAITING, State.STARTING)
         if not is_starting:
             return False
 
-        held = (self._held[subnet][0] for subnet in self.subnets.get(vpc, ()) if subnet in self._held)
-        return any(int(vip.ip) == ip for vips in held for vip in vips)
+        for subnet in self.subnets.get(vpc, ()):
+            held = self._held.get(subnet)
+            if held is not None and any(int(vip.ip) == ip for vip in held.vips):
+                return True
+        return False
 
     # Listeners and scopes
 
@@ -145,13 +163,18 @@ class HostedService:
         listeners: list[Listener] = []
         if self.objects is None:  # otherwise the object of each VPC opens the declared ones
             listeners += self.service.listeners()
-        for name in dict.fromkeys((ALL_VPCS, vpc)):
-            if name in self.servers:
-                listeners += self.servers[name].listeners.values()
+
+        scopes = [ALL_VPCS] if vpc == ALL_VPCS else [ALL_VPCS, vpc]
+        for scope in scopes:
+            if scope in self.servers:
+                listeners += self.servers[scope].listeners.values()
         return listeners
 
     def listener(self, vpc: str, proto: Protocol, port: int) -> Listener | None:
-        return next((li for li in self.listeners(vpc) if (li.proto, li.port) == (proto, port)), None)
+        for listener in self.listeners(vpc):
+            if listener.proto == proto and listener.port == port:
+                return listener
+        return None
 
     def has_opened(self, listener: Listener) -> bool:
         port = listener.proto, listener.port
@@ -169,15 +192,20 @@ class HostedService:
         if known is not None and known.router is not None and not known.router.vpc.is_same(vpc):
             self._leave(vpc.name)  # another VPC has the name now
 
-        if vpc.name not in self.servers:
-            host = self._host
-            stack = cast(AsyncStack, host._registry.stack(vpc.vpc_id))
-            link_local = host._link_local.get(self.service.name)
-            router = Router(self.service, vpc, stack, host._clients_of(stack), self.upstreams, link_local)
-            self.servers[vpc.name] = OpenServers(host._binder(self, vpc), router)
-            self.servers[vpc.name].handler_context = self._context_of_vpcs()
-            self.renew_readiness(vpc.name)
-        return self.servers[vpc.name]
+        if vpc.name in self.servers:
+            return self.servers[vpc.name]
+
+        # The router decides whether a socket of this code leads to a Pod or to the node's network.
+        host = self._host
+        stack = cast(AsyncStack, host._registry.stack(vpc.vpc_id))
+        link_local = host._link_local.get(self.service.name)
+        router = Router(self.service, vpc, stack, host._clients_of(stack), self.upstreams, link_local)
+
+        servers = OpenServers(host._binder(self, vpc), router)
+        servers.handler_context = self._context_of_vpcs()
+        self.servers[vpc.name] = servers
+        self.renew_readiness(vpc.name)
+        return servers
 
     def renew_readiness(self, vpc: str) -> None:
         name = self.service.name
@@ -212,12 +240,17 @@ class HostedService:
 
         The caller must unbind the listeners that the service has lost.
         """
-        former_vpcs = [self._move(subnet, desired.vpcs.get(subnet, "")) for subnet in subnets]
+        former_vpcs = {self.vpcs[subnet] for subnet in subnets if subnet in self.vpcs}
+        for subnet in subnets:
+            self._set_vpc_of(subnet, desired.vpcs.get(subnet, ""))
         for subnet in subnets:
             self._hold_addresses(subnet, desired.addresses.get(subnet, ()))
-        for vpc in sorted(set(filter(None, former_vpcs)) - self.subnets.keys()):
+
+        vpcs_without_address = former_vpcs - self.subnets.keys()
+        for vpc in sorted(vpcs_without_address):
             self._leave(vpc)
 
+        # Shared members, such as a pool, are open only while some VPC has the service.
         if self.objects is not None and self.objects.shared_members:
             if not self.subnets:
                 self._leave(ALL_VPCS)
@@ -251,10 +284,12 @@ class HostedService:
         self.renew_readiness(ALL_VPCS)
 
         assert self._host._context is not None  # since the first update
-        self._add_cycle(ALL_VPCS, make_program(Leftovers(servers, self._host._sweeper)), self._host._context)
+        program = make_program(Leftovers(servers, self._host._sweeper))
+        self._add_cycle(ALL_VPCS, program, self._host._context)
 
     def _start_in(self, vpc: Vpc) -> None:
-        servers = self.servers_in(vpc)
+        """Start the service's life cycle in a VPC, unless it has one there."""
+        servers = self.servers_in(vpc)  # first, because it ends the cycle of a deleted VPC with this name
         if vpc.name in self.cycles:
             return
 
@@ -272,9 +307,10 @@ class HostedService:
 
     def _context_of_vpcs(self) -> Context:
         """Return a context without a scope, but with the variables that the start for all VPCs has set."""
-        of_start = self.servers[ALL_VPCS].handler_context if ALL_VPCS in self.servers else None
-        base = self._host._context if of_start is None else of_start
+        start_context = self.servers[ALL_VPCS].handler_context if ALL_VPCS in self.servers else None
+        base = self._host._context if start_context is None else start_context
         assert base is not None  # since the first update
+
         context = base.copy()
         context.run(current.set, None)
         return context
@@ -284,6 +320,7 @@ class HostedService:
         servers = self.servers.pop(vpc, None)
         if servers is None:
             return
+
         # At once, because another VPC may get the name before the code has stopped.
         servers.close()
         self.apps.pop(vpc, None)
@@ -292,6 +329,7 @@ class HostedService:
 
         cycle = self.cycles.pop(vpc, None)
         if cycle is not None:
+            # The task is kept until it is done, so that the VPC's next life cycle can wait for it.
             stopping = cycle.stop(self._users_of(vpc, servers))
             stopping.add_done_callback(partial(self._on_stopped, vpc))
             self._stopping[vpc] = stopping
@@ -309,39 +347,44 @@ class HostedService:
 
     # Addresses
 
-    def _move(self, subnet: str, vpc: str) -> str:
-        """Record that the service has an address in `subnet` of `vpc`, or none there if `vpc` is "". Return
-        the Subnet's previous VPC, or "".
-        """
-        before = self.vpcs.pop(subnet, "")
-        if before:
-            self.subnets[before].discard(subnet)
-            if not self.subnets[before]:
-                del self.subnets[before]
+    def _set_vpc_of(self, subnet: str, vpc: str) -> None:
+        """Record that the service has an address in `subnet` of `vpc`, or none there if `vpc` is ""."""
+        former_vpc = self.vpcs.pop(subnet, "")
+        if former_vpc:
+            self.subnets[former_vpc].discard(subnet)
+            if not self.subnets[former_vpc]:
+                del self.subnets[former_vpc]
+
         if vpc:
             self.vpcs[subnet] = vpc
             self.subnets.setdefault(vpc, set()).add(subnet)
-        return before
 
     def _hold_addresses(self, subnet: str, vips: tuple[Vip, ...]) -> None:
         """Let the service's addresses in a Subnet answer while none of its ports is bound.
 
         Otherwise ARP would fail during a start, and a client would get "No route to host".
         """
-        if subnet in self._held and self._held[subnet][0] != vips:
-            self._held.pop(subnet)[1].close()
+        held = self._held.get(subnet)
+        if held is not None:
+            if held.vips == vips:
+                return
+            del self._held[subnet]
+            held.undo.close()
 
         may_lack_ports = self._has_vpc_cycles or not self.is_running
-        if not vips or subnet in self._held or not (self.is_foreign and may_lack_ports):
+        if not (vips and self.is_foreign and may_lack_ports):
             return
 
+        # Hold all addresses or none. An error can be ignored: binding a port there fails too, and reports
+        # why.
         registry = self._host._registry
-        with suppress(Exception), ExitStack() as undo:  # binding a port there fails too, and reports why
+        with suppress(Exception), ExitStack() as undo:
             for vip in vips:
                 registry._hold_vip(vip)
                 undo.callback(registry._drop_vip, vip)
-            self._held[subnet] = vips, undo.pop_all()
+            self._held[subnet] = _HeldAddresses(vips, undo.pop_all())
 
+        # During the start, clients wait for their port instead of being refused.
         stack = registry.stack(vips[0].tenant.vpc_id)
         if isinstance(stack, AsyncStack):
             defer_clients(stack, partial(self._host._is_starting_at, self.vpcs[subnet]))

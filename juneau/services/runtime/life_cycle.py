@@ -95,10 +95,12 @@ class LifeCycle:
         started.
         """
         self.error_class: type[BaseException] = Exception
+
         self._program = program
         self._context = context
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
+
         self._attempt: asyncio.Task[None] | None = None
         self._failure = ""
         """The error of the current attempt."""
@@ -106,6 +108,7 @@ class LifeCycle:
         self._must_end = asyncio.Event()
         self._skips_backoff = asyncio.Event()
         self._has_outcome = asyncio.Event()
+
         self._task = asyncio.create_task(self._run(predecessor), name="life cycle", context=context.copy())
 
     async def wait_for_outcome(self) -> None:
@@ -115,17 +118,21 @@ class LifeCycle:
             self._skips_backoff.set()
         await self._has_outcome.wait()
 
-    def stop(self, users: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
-        """Make no further attempt, and end the current one after `users`, which waits for the code that
-        still needs the program. Return a task that is done when the program has stopped.
+    def stop(self, wait_for_users: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+        """Begin to stop the program, and return a task that is done when it has stopped.
+
+        No further attempt is made. The current one goes on until `wait_for_users` returns, because other
+        code, such as an open request, may still need it.
         """
         self.state = State.STOPPING
         self._cancel_timers()
+
+        # Wake the callers of `wait_for_outcome`, and `_run` if it is in its backoff.
         self._has_outcome.set()
         self._skips_backoff.set()
 
         async def finish() -> None:
-            await users()
+            await wait_for_users()
             self._must_end.set()
             await self._task
             self.state = State.STOPPED
@@ -136,6 +143,7 @@ class LifeCycle:
         return self.state in (State.STOPPING, State.STOPPED)
 
     async def _run(self, predecessor: asyncio.Future[None] | None) -> None:
+        """Make one attempt after another, with a backoff between them, until `stop`."""
         if predecessor is not None:
             await asyncio.wait([predecessor])
 
@@ -147,12 +155,14 @@ class LifeCycle:
                 await self._program.release(has_failed=bool(self._failure))
                 return
 
+            # An attempt that ends without `stop` has failed. The next one needs its ports.
             await self._program.servers.reset()
             self._report(State.FAILED, self._failure)
             await self._program.release(has_failed=True)
             self._program.leftovers.warn_if_piling_up(self._program.step)
 
-            delay_s = self._program.backoff.after(delay_s, self._loop.time() - began)
+            ran_s = self._loop.time() - began
+            delay_s = self._program.backoff.after(delay_s, ran_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._skips_backoff.wait()
@@ -163,7 +173,8 @@ class LifeCycle:
         self.state = State.STARTING
         self._failure = f"{program.step}: it was cancelled"  # unless it starts, or has another error
         self._skips_backoff.clear()
-        self._must_end = must_end = asyncio.Event()
+        must_end = asyncio.Event()
+        self._must_end = must_end
 
         self._timers = [self._loop.call_later(SLOW_S, self._on_slow)]
         if program.start_timeout_s is not None:
@@ -179,6 +190,7 @@ class LifeCycle:
             self._cancel_timers()
             self._attempt = None
 
+        # After `stop` or a timeout, the program still runs.
         if not attempt.done():
             program.interrupt(attempt)
             await asyncio.wait([attempt], timeout=program.stop_timeout_s)
@@ -186,6 +198,7 @@ class LifeCycle:
             log.error("%s: it does not end although it was cancelled", program.step)
 
     async def _call_program(self) -> None:
+        """Run the program in the task of an attempt, and record when it has started and why it has ended."""
         attempt = asyncio.current_task()
         assert attempt is not None
 
@@ -204,15 +217,15 @@ class LifeCycle:
         try:
             await self._program.run(started)
         except GeneratorExit:
-            raise
+            raise  # the garbage collector closes this coroutine, which is no failure of the service
         except BaseException as error:  # noqa: BLE001 - one failing service must not stop the others
             if is_current():
-                self._record(error, is_cancelled=attempt.cancelling() > 0)
-        else:
+                self._record_failure(error, is_cancelled=attempt.cancelling() > 0)
+        else:  # a program should run until it is stopped, so returning is a failure too
             if is_current():
-                self._record(None, is_cancelled=attempt.cancelling() > 0)
+                self._record_failure(None, is_cancelled=attempt.cancelling() > 0)
 
-    def _record(self, error: BaseException | None, *, is_cancelled: bool = False) -> None:
+    def _record_failure(self, error: BaseException | None, *, is_cancelled: bool = False) -> None:
         """Note and log why the attempt has ended. Call it while `error` is being handled."""
         step = self._program.step
         self.error_class = Exception if error is None else type(error)
@@ -251,7 +264,7 @@ class LifeCycle:
         try:
             raise CannotRun(f"cancelled after {limit_s:g} s (see start_timeout_s)") from TimeoutError()
         except CannotRun as error:
-            self._record(error)
+            self._record_failure(error)
         self._must_end.set()
 
     def _report(self, state: State, error: str) -> None:

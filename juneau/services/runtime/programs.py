@@ -37,9 +37,12 @@ class ForWorker(Program):
         self._told_to_stop: asyncio.Event | None = None
 
     async def _run_until_stop(self, started: Callable[[], None]) -> None:
+        """Report that the start has succeeded, and wait for `interrupt`."""
+        # Handlers see the context variables that the start has set.
         self.servers.handler_context = copy_context()
         self._told_to_stop = asyncio.Event()
         started()
+
         try:
             with own_tasks.hidden():
                 await self._told_to_stop.wait()

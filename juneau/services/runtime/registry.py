@@ -23,7 +23,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from types import TracebackType
-from typing import Any, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from juneau.deprecated.alias_helpers import renamed_argument
 from juneau.deprecated.members import Old, old_calls
@@ -99,7 +99,7 @@ class Binding:
         self.name = name
         self._registry = registry
         self._undo = ExitStack()
-        self._port = ExitStack()
+        self._undo_port = ExitStack()
         """The callbacks that free the binding's port, such as the removal of its BPF map entry. They run
         before those of `_undo`, which undo the other steps.
         """
@@ -119,6 +119,7 @@ class Binding:
         if self._done is not None:
             await asyncio.shield(self._done)
             return
+
         self._done = asyncio.get_running_loop().create_future()
         try:
             self._registry._release(self)
@@ -193,9 +194,6 @@ class EndpointBinding(Binding):
     protocol: Any
 
 
-AnyBinding = TypeVar("AnyBinding", bound=Binding)
-
-
 @dataclass(slots=True)
 class _HeldVip:
     """A virtual address and how many bindings use it; the gateway's use counts as one."""
@@ -228,6 +226,7 @@ class Registry:
         self.metrics = metrics or Metrics()
         self._maps = maps
         self._stacks = stacks
+
         self._bindings: dict[BindingKey, Binding] = {}
         self._programmed: dict[BindingKey, ServiceSpec] = {}
         """The bindings that are, or are about to be, in the packet plane's maps."""
@@ -239,6 +238,7 @@ class Registry:
         gone, the pair's metrics are removed, and their counts are added to those of the placeholder tenant
         (0, 0).
         """
+
         self._shared_addresses: set[IPv4Address] = set()
         self._shared_ports = SharedPorts()
 
@@ -291,10 +291,11 @@ class Registry:
         A later call may change the TAP. Raises BindError if another process has the address, or the BPF maps
         cannot be written.
         """
-        at = vip.tenant.subnet_id, vip.ip
-        held = self._vips.setdefault(at, _HeldVip(vip, 1, worker=worker))
+        key = vip.tenant.subnet_id, vip.ip
+        held = self._vips.setdefault(key, _HeldVip(vip, holders=1, worker=worker))
         if held.worker != worker:
-            raise AlreadyBound(f"{vip.ip} belongs to {self.owner(*at)} (choose another offset)")
+            raise AlreadyBound(f"{vip.ip} belongs to {self.owner(*key)} (choose another offset)")
+
         held.vip = vip
         try:
             self._maps.add_vip(vip)
@@ -313,10 +314,10 @@ class Registry:
         """Remove an address that `assign` has given to `worker`, also from the BPF maps. Do nothing if that
         worker does not have it.
         """
-        at = vip.tenant.subnet_id, vip.ip
-        held = self._vips.get(at)
+        key = vip.tenant.subnet_id, vip.ip
+        held = self._vips.get(key)
         if held is not None and held.worker == worker:
-            del self._vips[at]
+            del self._vips[key]
             self._maps.remove_vip(vip)
 
     def program(self, spec: ServiceSpec) -> None:
@@ -354,9 +355,10 @@ class Registry:
         stack's `create_server`. Raises BindError.
         """
         _check(spec, IpProtocol.TCP, handle)
-        new = HandlerBinding(self, spec, _name(spec, name))
-        async with self._reserved(new, extra) as (binding, stack, info):
-            binding._streams = streams = StreamBinding(
+
+        binding = HandlerBinding(self, spec, _name(spec, name))
+        async with self._reserved(binding, extra) as (stack, info):
+            streams = StreamBinding(
                 handle,
                 limit=limit,
                 limits=limits,
@@ -364,12 +366,15 @@ class Registry:
                 reporter=_reporter(binding, info),
                 context=task_context,
             )
-            tasks: set[asyncio.Task[None]] = set()
-            binding._undo.callback(lambda: tasks.update(streams.abort()))
+            binding._streams = streams
+
+            # Undoing cannot wait, so it only cancels the handlers. `unregister` waits for them afterwards.
+            cancelled: set[asyncio.Task[None]] = set()
+            binding._undo.callback(lambda: cancelled.update(streams.abort()))
             binding.server = await self._listen(
                 binding, stack, streams.protocol, backlog=limits.backlog, gate=streams, extra=info, **options
             )
-            binding._wait = lambda: streams.wait(tasks)
+            binding._wait = lambda: streams.wait(cancelled)
         return binding
 
     async def create_server(
@@ -388,12 +393,13 @@ class Registry:
         BindError if `spec` is invalid, the port is taken, or a step of the binding fails.
         """
         _check(spec, IpProtocol.TCP, protocol_factory)
-        new = ServerBinding(self, spec, _name(spec, name))
-        async with self._reserved(new, extra) as (binding, stack, info):
-            gate = ConnectionLimiter(limits, self._events(binding))
+
+        binding = ServerBinding(self, spec, _name(spec, name))
+        async with self._reserved(binding, extra) as (stack, info):
+            limiter = ConnectionLimiter(limits, self._events(binding))
             options.setdefault("backlog", limits.backlog)
             binding.server = await self._listen(
-                binding, stack, protocol_factory, gate=gate, extra=info, **options
+                binding, stack, protocol_factory, gate=limiter, extra=info, **options
             )
         return binding
 
@@ -418,7 +424,9 @@ class Registry:
         BindError if `spec` is invalid, the port is taken, or a step of the binding fails.
         """
         _check(spec, IpProtocol.UDP, handle)
-        async with self._reserved(Binding(self, spec, _name(spec, name)), extra) as (binding, stack, info):
+
+        binding = Binding(self, spec, _name(spec, name))
+        async with self._reserved(binding, extra) as (stack, info):
             endpoint = DatagramBinding(
                 spec,
                 handle,
@@ -446,8 +454,9 @@ class Registry:
         `spec` is invalid, the port is taken, or a step of the binding fails.
         """
         _check(spec, IpProtocol.UDP, protocol_factory)
-        new = EndpointBinding(self, spec, _name(spec, name))
-        async with self._reserved(new, extra) as (binding, stack, info):
+
+        binding = EndpointBinding(self, spec, _name(spec, name))
+        async with self._reserved(binding, extra) as (stack, info):
             pair = await self._open_udp(binding, stack, protocol_factory, extra=info, **options)
             binding.transport, binding.protocol = pair
             binding._undo.callback(binding.transport.close)
@@ -464,10 +473,10 @@ class Registry:
 
     @asynccontextmanager
     async def _reserved(
-        self, binding: AnyBinding, extra: Mapping[str, object] | None
-    ) -> AsyncIterator[tuple[AnyBinding, TenantStack, dict[str, object]]]:
-        """Reserve the binding's address and port while the `with` block sets the binding up. Yield the
-        binding, its VPC's stack, and the values for `get_extra_info`.
+        self, binding: Binding, extra: Mapping[str, object] | None
+    ) -> AsyncIterator[tuple[TenantStack, dict[str, object]]]:
+        """Reserve the binding's address and port while the `with` block sets the binding up. Yield its VPC's
+        stack, and the values for `get_extra_info`.
 
         Raise AlreadyBound if the port is taken. If the block raises, undo the binding's steps, and raise an
         ordinary exception as BindError.
@@ -476,9 +485,9 @@ class Registry:
         key = _key(binding.spec)
         holder = self._bindings.get(key)
         if holder:
-            raise AlreadyBound(
-                f"bind {_what(binding)}: {holder.name} is bound there (unregister it, or choose another port)"
-            )
+            hint = "unregister it, or choose another port"
+            raise AlreadyBound(f"bind {_describe(binding)}: {holder.name} is bound there ({hint})")
+
         self._bindings[key] = binding
         self._users[_labels(binding)] += 1
         try:
@@ -486,16 +495,19 @@ class Registry:
             vip = Vip(spec.tenant, spec.addr.ip, spec.service_mac)
             self._hold_vip(vip)
             binding._undo.callback(self._drop_vip, vip)
+
             info = {"tenant": spec.tenant, "service": binding.name, "spec": spec, **(extra or {})}
-            yield binding, stack, info
+            yield stack, info
+
+            # The block has awaited, so another task may have called `unregister`.
             if not binding.active:
-                raise BindError(f"bind {_what(binding)}: unregistered before it was bound")
+                raise BindError(f"bind {_describe(binding)}: unregistered before it was bound")
         except BaseException as error:
             self._events(binding)["bind_errors"] += 1
             self._release(binding)
             self._retire(binding)
             if isinstance(error, Exception) and not isinstance(error, BindError):
-                raise BindError(f"bind {_what(binding)}: {str(error) or repr(error)}") from error
+                raise BindError(f"bind {_describe(binding)}: {str(error) or repr(error)}") from error
             raise
         self._events(binding)["bound"] += 1
 
@@ -506,11 +518,16 @@ class Registry:
         factory: Callable[[], asyncio.BaseProtocol],
         **options: Any,
     ) -> Any:
+        """Open the binding's TCP server on the stack, and then let BPF send it packets."""
         spec = binding.spec
         if self._shared_addresses and spec.addr.ip in self._shared_addresses:
-            server = await self._shared_ports.create_server(stack, spec, binding._port, factory, **options)
+            # Several Subnets have this link-local address, but the stack allows one listener on a port.
+            server = await self._shared_ports.create_server(
+                stack, spec, binding._undo_port, factory, **options
+            )
         else:
             server = await stack.create_server(factory, *_local(spec), **options)
+
         binding._undo.callback(_close_server, server)
         self._program(binding)
         return server
@@ -530,20 +547,23 @@ class Registry:
     def _program(self, binding: Binding) -> None:
         """Add the binding's BPF map entry. This is the last step, because packets arrive from now on."""
         self._programmed[_key(binding.spec)] = binding.spec
-        binding._port.callback(self.unprogram, binding.spec)
+        binding._undo_port.callback(self.unprogram, binding.spec)
         self._maps.bind_service(binding.spec)
 
     def _hold_vip(self, vip: Vip) -> None:
         """Add a user of a virtual address; the first one adds it to the stack and the BPF maps. Raises
         ValueError if the address is assigned to a worker, or is in use with another MAC.
         """
-        held = self._vips.get((vip.tenant.subnet_id, vip.ip))
+        key = vip.tenant.subnet_id, vip.ip
+        held = self._vips.get(key)
         if held is None:
-            held = self._vips[vip.tenant.subnet_id, vip.ip] = _HeldVip(vip)
+            held = _HeldVip(vip)
+            self._vips[key] = held
         elif held.worker:
             raise ValueError(f"{vip.ip} belongs to the worker {held.worker} (choose another offset)")
         elif held.vip.mac != vip.mac:
             raise ValueError(f"{vip.ip} has the MAC {held.vip.mac} already, not {vip.mac}")
+
         held.holders += 1
         if held.holders == 1:
             try:
@@ -553,7 +573,9 @@ class Registry:
                 raise
 
     def _bring_up(self, held: _HeldVip) -> None:
-        held.undo.callback(self.add_to_stack(held.vip))
+        remove_from_stack = self.add_to_stack(held.vip)
+        held.undo.callback(remove_from_stack)
+
         self._maps.add_vip(held.vip)
         held.undo.callback(self._maps.remove_vip, held.vip)
 
@@ -589,13 +611,13 @@ class Registry:
                 self._vacate(binding)
         except Exception:
             self._events(binding)["unbind_errors"] += 1
-            log.exception("unbind %s: map entries or listeners may remain", _what(binding))
+            log.exception("unbind %s: map entries or listeners may remain", _describe(binding))
 
     def _vacate(self, binding: Binding) -> None:
         if self._bindings.get(_key(binding.spec)) is binding:
             del self._bindings[_key(binding.spec)]
             self._users[_labels(binding)] -= 1
-        binding._port.close()
+        binding._undo_port.close()
 
     def _retire(self, binding: Binding) -> None:
         labels = _labels(binding)
@@ -617,6 +639,9 @@ def _check(spec: ServiceSpec, proto: IpProtocol, handle: object) -> None:
     """
     addr = spec.addr
     tenant = spec.tenant
+    mac = spec.service_mac
+    is_group_mac = len(mac) > 0 and mac[0] & 1 == 1
+
     problems = [
         (not callable(handle), f"handler is {handle!r}, which is not callable"),
         (not isinstance(addr.ip, IPv4Address), f"address is {addr.ip!r}, allowed an IPv4Address"),
@@ -624,11 +649,11 @@ def _check(spec: ServiceSpec, proto: IpProtocol, handle: object) -> None:
         (not 1 <= addr.port <= 0xFFFF, f"port is {addr.port}, allowed 1..65535"),
         (not 1 <= tenant.subnet_id <= MAX_VNI, f"subnet id is {tenant.subnet_id}, allowed 1..{MAX_VNI}"),
         (tenant.vpc_id < 1, f"vpc id is {tenant.vpc_id}, allowed 1 and up"),
-        (len(spec.service_mac) != 6, f"MAC has {len(spec.service_mac)} bytes, allowed 6"),
-        (bool(spec.service_mac[:1]) and bool(spec.service_mac[0] & 1), "MAC is a group address"),
+        (len(mac) != 6, f"MAC has {len(mac)} bytes, allowed 6"),
+        (is_group_mac, "MAC is a group address"),
     ]
-    for wrong, problem in problems:
-        if wrong:
+    for is_wrong, problem in problems:
+        if is_wrong:
             raise InvalidSpec(f"bind service {spec.service_id}: {problem}")
 
 
@@ -651,7 +676,7 @@ def _name(spec: ServiceSpec, name: str) -> str:
     return ServiceId(spec.service_id).name.lower() if known else f"service-{spec.service_id}"
 
 
-def _what(binding: Binding) -> str:
+def _describe(binding: Binding) -> str:
     tenant = binding.spec.tenant
     return f"{binding.name} at {binding.spec.addr} (vpc {tenant.vpc_id}, subnet {tenant.subnet_id})"
 

@@ -81,6 +81,7 @@ _RETRIED_AT_ONCE: Final = 4
 """The most Subnets with failed bindings that an update retries in addition to its own Subnets, oldest first.
 A tenant with thousands of failed bindings must not slow down the changes of other tenants.
 """
+_STOPPED_AT_ONCE: Final = 16
 NOT_READY: Final = "notReady"
 """The key under which a row of `ServiceHost.rows` has the reason why a service is not ready."""
 
@@ -102,7 +103,7 @@ class ServiceError(ValueError):
     """The services cannot run together, or one of them cannot run at all."""
 
 
-class _Owner(NamedTuple):
+class _SubnetIdentity(NamedTuple):
     """The identity of a Subnet, which tells it from an earlier or later one of the same name."""
 
     tenant: TenantId
@@ -127,14 +128,14 @@ class _Binder:
     def _names(self, listener: Listener, *, is_link_local: bool = False) -> list[ListenerId]:
         name = self._hosted.service.name
         subnets = self._hosted.subnets_of(self._vpc)
-        return [ListenerId(name, each, listener.proto, listener.port, is_link_local) for each in subnets]
+        return [ListenerId(name, subnet, listener.proto, listener.port, is_link_local) for subnet in subnets]
 
     def bind(self, listener: Listener) -> Awaitable[str]:
-        """Bind the listener in those Subnets of this binder's VPC, or of all VPCs, where the service has an
-        address. The awaitable returns an error message if that fails in all of them, and otherwise "".
+        """Bind the listener in each Subnet of this scope where the service has an address.
 
-        The servers of a start for all VPCs are bound only after it has succeeded.
+        The awaitable returns an error message if that fails in all of them, and otherwise "".
         """
+        # The servers of a start for all VPCs are bound only after it has succeeded.
         subnets = self._hosted.subnets_of(self._vpc) if self._hosted.is_running else []
         bound = self._host.bind_now(self._hosted, subnets, listener)
         return self._problem(bound, listener)
@@ -143,13 +144,16 @@ class _Binder:
         await bound
         if not self._hosted.is_running:
             return ""
-        errors = [*map(self._host.error, self._names(listener))]
-        return errors[0] if errors and all(errors) else ""
+
+        errors = [self._host.error(name) for name in self._names(listener)]
+        has_failed_everywhere = bool(errors) and all(errors)
+        return errors[0] if has_failed_everywhere else ""
 
     def drain(self, listener: Listener) -> None:
         self._host.drain(self._names(listener) + self._names(listener, is_link_local=True))
 
     async def reset(self) -> None:
+        """After a failed attempt, unbind its ports and reset their connections."""
         if self._vpc in self._hosted.servers:
             self._hosted.renew_readiness(self._vpc)
         if self._vpc == ALL_VPCS:  # an update follows each outcome of that life cycle
@@ -161,6 +165,7 @@ class _Binder:
         await self.wait_unbound()
 
     async def wait_unbound(self, *, only_handlers: bool = False) -> None:
+        """Wait until the ending bindings of this scope, or only those of handlers, have ended."""
         async with self._host._lock:  # its holder, which has closed the scope, unbinds the ports
             ending = self._host._unbinding.get((self._hosted.service.name, self._vpc_id), {})
             tasks = [task for binding, task in ending.items() if not (only_handlers and _is_server(binding))]
@@ -168,17 +173,19 @@ class _Binder:
             await asyncio.wait(tasks)
 
     def serves(self, factory: ProtocolFactory) -> None:
+        """Note the web application behind a new server, and warn once if two VPCs share one."""
         hosted = self._hosted
-        if hosted.shares_app or not self._vpc:
+        if hosted.shares_app or self._vpc == ALL_VPCS:
             return
         app = web_servers.app_of(factory)
         if app is None:
             return
+
         hosted.apps[self._vpc] = app
-        others = [vpc for vpc, each in hosted.apps.items() if each is app and vpc != self._vpc]
-        if others:
+        other_vpcs = [vpc for vpc, other_app in hosted.apps.items() if other_app is app and vpc != self._vpc]
+        if other_vpcs:
             hosted.shares_app = True
-            log.warning("%s: VPCs %s and %s %s", hosted.service.name, others[0], self._vpc, SHARED_APP)
+            log.warning("%s: VPCs %s and %s %s", hosted.service.name, other_vpcs[0], self._vpc, SHARED_APP)
 
 
 class ServiceHost:
@@ -205,6 +212,7 @@ class ServiceHost:
         again.
         """
         check(services)
+
         self._link_local = link_local or {}
         self._serves_vpc = serves_vpc
         for ip in self._link_local.values():
@@ -215,14 +223,16 @@ class ServiceHost:
         """For each VPC's TCP/IP stack, the Pods that have connected or sent a datagram to it, with the path
         back to each.
         """
+
         self._view = view or ClusterView(synced=False)
         self._services = {service.name: HostedService(service, self) for service in services}
         self._running: dict[str, dict[ListenerId, Binding]] = {}
         """The active bindings, by Subnet name."""
         self._errors: dict[str, dict[ListenerId, str]] = {}
         """The reasons why listeners are not bound, by Subnet name."""
-        self._retry: dict[str, None] = {}
+        self._subnets_to_retry: dict[str, None] = {}
         """Subnets where a binding failed that may succeed later, for example because a map was full."""
+
         self._sweeper = Sweeper(services, self._in_background)
         self._awaited: set[HostedService] = set()
         """The services for whose start an `update` waits."""
@@ -235,10 +245,11 @@ class ServiceHost:
         """The bindings that are ending, each with the task that waits for its handlers, by service name and
         VPC id.
         """
-        self._owners: dict[str, _Owner] = {}
+        self._subnet_identities: dict[str, _SubnetIdentity] = {}
         """The ids and UIDs of each Subnet and its VPC at the last update, by Subnet name. A difference shows
         that the Subnet was deleted, even if a new one has its name.
         """
+
         self._closed = False
         self._context: Context | None = None
         """A copy of the `contextvars` context of the first `update`. The host's tasks run in copies of it, so
@@ -247,11 +258,12 @@ class ServiceHost:
         self._of_package = readiness.outside_scopes.get()
         self.on_settled: Callable[[], None] = lambda: None
         """A callback that is called when `is_starting` or `failed` may have changed."""
-        for name, hosted in self._services.items():
+
+        for hosted in self._services.values():
             context = ServiceContext(
                 lambda: self._view,
                 registry.metrics,
-                self._services[name].settings.of,
+                hosted.settings.of,
                 self._find,
                 registry.kernel_dns_cache,
                 partial(hosted.read_secret, read_secret),
@@ -278,7 +290,7 @@ class ServiceHost:
         """The names of all Subnets in the cluster view, and of deleted ones that still have bindings or a
         pending retry.
         """
-        return {*self._view.subnets, *self._running, *self._retry}
+        return {*self._view.subnets, *self._running, *self._subnets_to_retry}
 
     @property
     def failed(self) -> dict[int, str]:
@@ -318,13 +330,18 @@ class ServiceHost:
         return any(hosted.is_starting_at(vpc, ip) for hosted in self._services.values())
 
     def _on_outcome(self, hosted: HostedService, vpc: str) -> None:
+        """Handle that a service has started, has failed or is slow, in one VPC or for all."""
         if vpc != ALL_VPCS:
             self.on_settled()
             return
 
+        # This changes what is bound in every Subnet. An `update` that waits for the start sees to that
+        # itself.
         hosted.outcomes += 1
         if hosted not in self._awaited:
-            self.update_soon(()).add_done_callback(lambda _: self.on_settled())
+            update = self.update_soon(())
+            update.add_done_callback(lambda _: self.on_settled())
+
         if not hosted.is_running:
             hosted.leave_all_vpcs()
 
@@ -340,9 +357,11 @@ class ServiceHost:
         """
         for hosted in self._services.values():
             hosted.settings.forget()
+
         for name, hosted in self._started.items():
+            receiver = hosted.objects or hosted.service
             try:
-                (hosted.objects or hosted.service).view_changed(vpcs)
+                receiver.view_changed(vpcs)
             except Exception:
                 log.exception("service %s: view_changed failed", name)
 
@@ -356,9 +375,9 @@ class ServiceHost:
         if self._context is None:
             self._context = copy_context()
         if view is not self._view:
-            old = self._view
+            old_view = self._view
             self._view = view
-            self.view_changed({*old.vpcs.values(), *view.vpcs.values()})
+            self.view_changed({*old_view.vpcs.values(), *view.vpcs.values()})
 
         await self._start_services()
         await self._update_bindings(subnets)
@@ -375,19 +394,27 @@ class ServiceHost:
                 self._awaited.discard(hosted)
 
     async def _update_bindings(self, subnets: Collection[str] | None) -> None:
+        """Reconcile these Subnets, or all for None, and a few in which a binding has failed."""
         async with self._lock:
             if self._closed:
                 return
 
-            changed = {hosted: hosted.outcomes for hosted in self._services.values() if hosted.needs_update}
-            if subnets is None or changed:
+            # A service that has started or failed since the last update affects every Subnet.
+            new_outcomes = {
+                hosted: hosted.outcomes for hosted in self._services.values() if hosted.needs_update
+            }
+            if subnets is None or new_outcomes:
                 subnets = self.subnets
-            subnets = {*subnets, *islice(self._retry, _RETRIED_AT_ONCE)}
+
+            oldest_failed = islice(self._subnets_to_retry, _RETRIED_AT_ONCE)
+            subnets = {*subnets, *oldest_failed}
             for subnet in subnets:
-                self._retry.pop(subnet, None)
+                self._subnets_to_retry.pop(subnet, None)
 
             await self._reconcile(subnets)
-            for hosted, outcomes in changed.items():
+
+            # These are the counts from before the wait: a later outcome needs another update.
+            for hosted, outcomes in new_outcomes.items():
                 hosted.applied_outcomes = outcomes
 
     def update_soon(self, subnets: Collection[str]) -> asyncio.Future[None]:
@@ -410,7 +437,8 @@ class ServiceHost:
             await self._stop_bindings(self._bindings(self._running), has_grace=has_grace)
 
         end = _end_after_grace if has_grace else Binding.unregister
-        await asyncio.gather(*map(end, list(chain.from_iterable(self._draining.values()))))
+        draining = list(chain.from_iterable(self._draining.values()))
+        await asyncio.gather(*(end(binding) for binding in draining))
         await asyncio.gather(*self._background, return_exceptions=True)
 
         # A VPC's code may use any service of this process, so all of it ends before the first `stop`.
@@ -433,19 +461,25 @@ class ServiceHost:
         None, sorted.
         """
         if subnets is None:
-            subnets = set(self._running).union(self._errors, *(each.vpcs for each in self._services.values()))
-        rows: dict[ListenerId, tuple[str, str]] = {}
+            subnets = {*self._running, *self._errors}
+            for hosted in self._services.values():
+                subnets.update(hosted.vpcs)
+
+        rows: dict[ListenerId, Status] = {}
         for subnet in subnets:
-            rows |= {name: (str(b.spec.addr), "") for name, b in self._running.get(subnet, {}).items()}
-            rows |= {name: (_port(name), why) for name, why in self._errors.get(subnet, {}).items()}
+            vpc = self._vpc_of(subnet)
+            for name, binding in self._running.get(subnet, {}).items():
+                rows[name] = Status(name.service, vpc, subnet, str(binding.spec.addr), error="")
+            for name, error in self._errors.get(subnet, {}).items():
+                rows[name] = Status(name.service, vpc, subnet, _port(name), error)
+
+            # A failed start in the Subnet's VPC concerns no particular port.
             for service, hosted in self._services.items():
                 error = hosted.error(hosted.vpcs[subnet]) if subnet in hosted.vpcs else ""
                 if error:
-                    rows[without_port(service, subnet)] = "", error
-        return [
-            Status(name.service, self._vpc_of(name.subnet), name.subnet, address, error)
-            for name, (address, error) in sorted(rows.items())
-        ]
+                    rows[without_port(service, subnet)] = Status(service, vpc, subnet, "", error)
+
+        return [rows[name] for name in sorted(rows)]
 
     def not_ready(self, subnet: str = "") -> dict[str, str]:
         """Return the reason of each running service that has reported that it is not ready, by service name.
@@ -453,17 +487,21 @@ class ServiceHost:
         With `subnet`, only services with an address in that Subnet count, and their reasons for its VPC are
         included. Without it, only reasons that apply to all VPCs are returned.
         """
-        found = {}
+        reason_by_service = {}
         vpc = self._vpc_of(subnet)
         for name, hosted in self._services.items():
             if not hosted.is_running or (subnet and subnet not in hosted.vpcs):
                 continue
-            reasons = [readiness.reason_of(hosted.servers.get(each)) for each in (ALL_VPCS, vpc)]
+
+            reasons = [readiness.reason_of(hosted.servers.get(scope)) for scope in (ALL_VPCS, vpc)]
             if hosted.is_foreign:
+                # Third-party code can also report outside any scope, as during its import.
                 reasons = [readiness.OF_PROCESS.reason, self._of_package.reason, *reasons]
-            if any(reasons):
-                found[name] = "; ".join(dict.fromkeys(filter(None, reasons)))
-        return found
+
+            distinct_reasons = dict.fromkeys(reason for reason in reasons if reason)
+            if distinct_reasons:
+                reason_by_service[name] = "; ".join(distinct_reasons)
+        return reason_by_service
 
     def rows(self) -> Iterator[dict[str, str]]:
         """Yield the rows of `status` as dictionaries for JSON. If a service says that it is not ready, its
@@ -474,15 +512,20 @@ class ServiceHost:
             vpc = self._vpc_of(subnet)
             rows = self.status([subnet])
             reasons = self.not_ready(subnet)
-            without_server = sorted(reasons.keys() - {row.service for row in rows})
-            for row in rows + [Status(name, vpc, subnet, "", "") for name in without_server]:
+            without_listener = reasons.keys() - {row.service for row in rows}
+            for name in sorted(without_listener):
+                rows.append(Status(name, vpc, subnet, address="", error=""))
+
+            for row in rows:
                 if row.service in reasons:
                     yield row._asdict() | {NOT_READY: reasons[row.service]}
                 else:
                     yield row._asdict()
+
         for name, reason in self.not_ready().items():
             if not self._services[name].vpcs:  # an operator should learn it before the first Pod does
-                yield Status(name, "", "", "", "")._asdict() | {NOT_READY: reason}
+                row = Status(name, vpc="", subnet="", address="", error="")
+                yield row._asdict() | {NOT_READY: reason}
 
     async def ask(self, name: str = "", what: str = "", **arguments: str) -> Any:
         """Call the diagnostic handler `what` (see `VirtualService.questions`) of the service `name` with
@@ -491,9 +534,9 @@ class ServiceHost:
         Raises QuestionError if that service is not running, has no such handler, or the arguments are wrong.
         """
         if name not in self._started:
-            raise QuestionError(
-                f"no service {name!r} runs here (services: {', '.join(sorted(self._started))})"
-            )
+            running = ", ".join(sorted(self._started))
+            raise QuestionError(f"no service {name!r} runs here (services: {running})")
+
         try:
             questions = members.questions_of(self._services[name].service)
         except ValueError as error:
@@ -501,6 +544,8 @@ class ServiceHost:
         if what not in questions:
             known = ", ".join(sorted(questions)) or "none"
             raise QuestionError(f"service {name} has no answer to {what!r} (questions: {known})")
+
+        # The arguments are checked apart, so that a TypeError inside the handler is not blamed on them.
         try:
             signature(questions[what]).bind(**arguments)
         except TypeError as error:
@@ -512,32 +557,40 @@ class ServiceHost:
         return self._errors.get(name.subnet, {}).get(name, "")
 
     async def _reconcile(self, subnets: Collection[str]) -> None:
+        """Start and stop bindings in these Subnets, until they are those that the services should have."""
         await self._end_deleted(subnets)
         view = self._view
         for subnet in subnets:
             self._errors.pop(subnet, None)
-        present = self._served_subnets(subnets)
+
+        served_subnets = self._served_subnets(subnets)
         running = self._bindings(subnets)  # first, because services may open and close ports meanwhile
-        specs: dict[ListenerId, ServiceSpec] = {}
+        desired_specs: dict[ListenerId, ServiceSpec] = {}
         for service, hosted in sorted(self._services.items()):
             try:
-                desired = self._desired(hosted, present, hosted.listeners)
+                desired = self._desired(hosted, served_subnets, hosted.listeners)
             except Exception as error:  # of the service's own code
                 log.exception("service %s: determine its Subnets", service)
-                self._add_errors({without_port(service, each.name): repr(error) for each in present})
+                for served in served_subnets:
+                    self._add_errors({without_port(service, served.name): repr(error)})
                 continue
 
             hosted.place(subnets, desired)
             self._add_errors(desired.refused)
             if hosted.is_running:
-                specs.update(desired.specs)
+                desired_specs.update(desired.specs)
             elif hosted.error(ALL_VPCS):
+                # Its start has failed. Show that at each of its ports, or else once in each Subnet.
                 names = desired.specs or [without_port(service, subnet) for subnet in desired.vpcs]
                 self._add_errors(dict.fromkeys(names, hosted.error(ALL_VPCS)))
             await asyncio.sleep(0)  # a thousand Subnets take milliseconds, so let other tasks run
 
-        plan = reconcile(specs, {name: binding.spec for name, binding in running.items()})
-        await self._stop_bindings({s.name: running[s.name] for s in plan if isinstance(s, StopBinding)})
+        running_specs = {name: binding.spec for name, binding in running.items()}
+        plan = reconcile(desired_specs, running_specs)
+
+        # Stop first, because a new binding may need the address of an old one.
+        stale = {step.name: running[step.name] for step in plan if isinstance(step, StopBinding)}
+        await self._stop_bindings(stale)
         for step in plan:
             if isinstance(step, StartBinding):
                 await self._start_binding(step, view)
@@ -551,6 +604,7 @@ class ServiceHost:
         existing = self._existing_subnets(names)
         if self._serves_vpc is None:
             return existing
+
         served = []
         for subnet in existing:
             vpc = self._view.vpcs.get(subnet.vpc)
@@ -559,36 +613,53 @@ class ServiceHost:
         return served
 
     async def _end_deleted(self, subnets: Collection[str]) -> None:
-        """End the bindings in those of `subnets` that, since the last update, were deleted or replaced by a
-        new Subnet of the same name, or whose VPC was.
+        """End the bindings in those of `subnets` that were deleted since the last update.
 
-        There is no grace period, because new Subnets may get their names and ids. A service that has no
-        Subnet left in a VPC stops there.
+        There is no grace period, because new Subnets may get their names and ids.
         """
-        deleted: dict[str, TenantId] = {}
-        for name in subnets:
-            before = self._owners.pop(name, None)
-            subnet = self._view.subnets.get(name)
-            if subnet is not None and subnet.vpc in self._view.vpcs:
-                vpc = self._view.vpcs[subnet.vpc]
-                self._owners[name] = _Owner(self._view.tenant(subnet), subnet.uid, vpc.uid)
-            if before is not None and before != self._owners.get(name):
-                deleted[name] = before.tenant
+        deleted = self._update_identities(subnets)
         if not deleted:
             return
+
+        # A service that has no Subnet left in a VPC stops there.
         for hosted in self._services.values():
-            hosted.place(deleted, DesiredBindings({}, {}, {}))
+            hosted.place(deleted, DesiredBindings(specs={}, refused={}, vpcs={}))
+
         for listener, bindings in self._draining.items():
             if listener.subnet in deleted:
                 for binding in bindings:
                     self._in_background(binding.unregister())
         await self._stop_bindings(self._bindings(deleted), has_grace=False)
+
         for tenant in deleted.values():
             for service in self._services:
                 self._registry.metrics.retire(tenant, service)
 
+    def _update_identities(self, subnets: Collection[str]) -> dict[str, TenantId]:
+        """Record the current identities of these Subnets. Return the former ids of the deleted ones, by name.
+
+        A Subnet also counts as deleted if it or its VPC was replaced by a new one of the same name.
+        """
+        deleted = {}
+        for name in subnets:
+            old_identity = self._subnet_identities.pop(name, None)
+
+            new_identity = None
+            subnet = self._view.subnets.get(name)
+            if subnet is not None and subnet.vpc in self._view.vpcs:
+                vpc = self._view.vpcs[subnet.vpc]
+                new_identity = _SubnetIdentity(self._view.tenant(subnet), subnet.uid, vpc.uid)
+                self._subnet_identities[name] = new_identity
+
+            if old_identity is not None and old_identity != new_identity:
+                deleted[name] = old_identity.tenant
+        return deleted
+
     def _bindings(self, subnets: Iterable[str]) -> dict[ListenerId, Binding]:
-        return {name: each for subnet in subnets for name, each in self._running.get(subnet, {}).items()}
+        bindings: dict[ListenerId, Binding] = {}
+        for subnet in subnets:
+            bindings.update(self._running.get(subnet, {}))
+        return bindings
 
     def _desired(
         self,
@@ -614,8 +685,12 @@ class ServiceHost:
         """
         present = self._existing_subnets(subnets)
         specs = self._desired(hosted, present, lambda vpc: (listener,)).specs
-        steps = [begun(self._start_binding(StartBinding(*each), self._view)) for each in specs.items()]
-        return asyncio.gather(*map(self._in_background, steps))
+        steps = [StartBinding(name, spec) for name, spec in specs.items()]
+
+        # `begun` runs a coroutine up to its first wait, by which time the stack listens.
+        in_progress = [begun(self._start_binding(step, self._view)) for step in steps]
+        tasks = [self._in_background(rest) for rest in in_progress]
+        return asyncio.gather(*tasks)
 
     def _add_errors(self, errors: Mapping[ListenerId, str]) -> None:
         for name, why in errors.items():
@@ -629,6 +704,7 @@ class ServiceHost:
         return task
 
     async def _start_binding(self, step: StartBinding, view: ClusterView) -> None:
+        """Bind one listener in one Subnet, if it is still wanted. A failure is recorded and retried later."""
         hosted = self._services[step.name.service]
         subnet = view.subnets.get(step.name.subnet)
         if subnet is None:  # it was deleted while other bindings were made; another update follows
@@ -636,29 +712,34 @@ class ServiceHost:
         listener = hosted.listener(subnet.vpc, step.name.proto, step.name.port)
         if listener is None:  # the service has closed it meanwhile
             return
-        extra: dict[str, object] = {"vpc": subnet.vpc, "subnet": subnet.name}
         if step.name in self._being_bound or step.name in self._running.get(subnet.name, ()):
             return
+
+        # A closed listener may still have the port for its last connections.
         for drained in self._draining.get(step.name, ()):
             drained.vacate()
         self._errors.get(subnet.name, {}).pop(step.name, None)
+
         self._being_bound.add(step.name)
         try:
-            inside = listener
+            scoped_listener = listener
             if hosted.is_foreign:  # built-in ones have rules of their own
-                inside = hosted.servers_in(view.vpcs[subnet.vpc]).inside(listener)
-            binding = await self._bind(hosted.service, inside, step.spec, extra)
+                scoped_listener = hosted.servers_in(view.vpcs[subnet.vpc]).inside(listener)
+            extra: dict[str, object] = {"vpc": subnet.vpc, "subnet": subnet.name}
+            binding = await self._bind(hosted.service, scoped_listener, step.spec, extra)
         except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
             why = str(error) or repr(error)
             self._add_errors({step.name: why})
-            self._retry[subnet.name] = None
+            self._subnets_to_retry[subnet.name] = None
             log.error("%s (tried again on the next change)", why)
         else:
             self._running.setdefault(subnet.name, {})[step.name] = binding
-            now = hosted.listener(subnet.vpc, step.name.proto, step.name.port)
-            if now is None or subnet.name not in hosted.vpcs or self._closed:
+
+            # While we waited, the service may have closed the port or left the Subnet.
+            current_listener = hosted.listener(subnet.vpc, step.name.proto, step.name.port)
+            if current_listener is None or subnet.name not in hosted.vpcs or self._closed:
                 self.drain([step.name])
-            elif now is not listener and hosted.has_opened(now):
+            elif current_listener is not listener and hosted.has_opened(current_listener):
                 self.drain([step.name])  # the service has closed the port, and opened it again
                 self.update_soon([subnet.name])
         finally:
@@ -667,10 +748,12 @@ class ServiceHost:
     async def _bind(
         self, service: VirtualService, listener: Listener, spec: ServiceSpec, extra: dict[str, object]
     ) -> Binding:
+        """Call the registry's method for this kind of listener: a protocol or a handler, for TCP or UDP."""
         registry = self._registry
         handle = cast(Any, listener.handle)
         name = service.name
         tls = {"ssl": listener.ssl} if listener.ssl is not None else {}
+
         if listener.protocol_factory is not None and listener.proto == Protocol.TCP:
             return await registry.create_server(
                 spec,
@@ -685,6 +768,7 @@ class ServiceHost:
             return await registry.create_datagram_endpoint(
                 spec, listener.protocol_factory, name=name, extra=extra, **listener.options
             )
+
         if listener.proto == Protocol.UDP:
             return await registry.register_udp_handler(
                 spec,
@@ -712,10 +796,11 @@ class ServiceHost:
         `GRACE_S` seconds to finish.
         """
         for number, (name, binding) in enumerate(bindings.items(), 1):
-            if not number % 16:  # we yield by count, and not by time, because the work happens in the tasks
+            # Let other tasks run. We yield by count, and not by time, because the work happens in tasks.
+            if number % _STOPPED_AT_ONCE == 0:
                 await asyncio.sleep(0)
             if self._running.get(name.subnet, {}).get(name) is not binding:
-                continue
+                continue  # the service has closed it meanwhile
 
             # The handlers of built-in services keep idle connections, which would take the full time.
             may_finish = _is_server(binding) or self._services[name.service].is_foreign
@@ -723,11 +808,15 @@ class ServiceHost:
                 self.drain([name])
                 self._unbind(binding, _end_after_grace(binding))
             else:
-                self._pop(name)
+                self._pop_running(name)
                 self._unbind(binding, binding.unregister())
+
         await asyncio.sleep(0)  # now the handlers' addresses are free; they may take seconds to end
 
     def _unbind(self, binding: Binding, end: Coroutine[Any, Any, None]) -> None:
+        """Run `end` in a task, and keep that in `_unbinding` while it runs, so that others can wait
+        for it.
+        """
         owner = binding.name, binding.spec.tenant.vpc_id
 
         def forget(_: object) -> None:
@@ -744,7 +833,7 @@ class ServiceHost:
         ends. A UDP port ends at once.
         """
         for name in names:
-            binding = self._pop(name)
+            binding = self._pop_running(name)
             if binding is not None:
                 self._draining.setdefault(name, []).append(binding)
                 self._in_background(begun(self._drain(name, binding)))
@@ -754,6 +843,7 @@ class ServiceHost:
             binding.close()
             await binding.wait_closed()
         await binding.unregister()
+
         self._draining[name].remove(binding)
         if not self._draining[name]:
             del self._draining[name]
@@ -761,9 +851,10 @@ class ServiceHost:
     async def end_drained(self, service: str, subnets: Collection[str]) -> None:
         """Reset the remaining connections of the listeners that `service` has closed in these Subnets."""
         names = [name for name in self._draining if name.service == service and name.subnet in subnets]
-        await asyncio.gather(*(each.unregister() for name in names for each in self._draining[name]))
+        bindings = [binding for name in names for binding in self._draining[name]]
+        await asyncio.gather(*(binding.unregister() for binding in bindings))
 
-    def _pop(self, name: ListenerId) -> Binding | None:
+    def _pop_running(self, name: ListenerId) -> Binding | None:
         running = self._running.get(name.subnet, {})
         binding = running.pop(name, None)
         if binding is not None and not running:
@@ -796,13 +887,14 @@ def check(services: Sequence[VirtualService]) -> None:
     """Raise ServiceError if two services have the same name or id, or if one has an id below 1000 that is not
     a built-in service's, a setting without a default, or neither ports nor its own `start` or `serve`.
     """
-    names: dict[str, VirtualService] = {}
-    ids: dict[int, str] = {}
+    service_by_name: dict[str, VirtualService] = {}
+    name_by_id: dict[int, str] = {}
     for service in services:
-        if names.setdefault(service.name, service) is not service:
+        if service_by_name.setdefault(service.name, service) is not service:
             raise ServiceError(f"two services have the name {service.name!r} (set `name` in one class)")
+
         service_id = members.id_of(service)
-        other = ids.setdefault(service_id, service.name)
+        other = name_by_id.setdefault(service_id, service.name)
         if other != service.name:
             raise ServiceError(f"services {other!r} and {service.name!r} share the id {service_id}")
         if service_id < FIRST_FOREIGN_ID and service_id not in set(ServiceId):
@@ -810,13 +902,15 @@ def check(services: Sequence[VirtualService]) -> None:
                 f"service {service.name!r} has the id {service_id}, allowed 1000 and up"
                 " (a number in `service_id` is reserved: rename an attribute of your own)"
             )
+
         may_open_servers = (
             type(service).serve is not VirtualService.serve or type(service).start is not VirtualService.start
         )
         if not may_open_servers and not service.listeners():
             raise ServiceError(f"service {service.name!r} has no ports (set tcp_ports or udp_ports)")
+
         try:
-            members.start_timeout_of(service)
+            members.start_timeout_of(service)  # only to validate it
         except ValueError as error:
             raise ServiceError(str(error)) from None
         if service.settings_class is not None:

@@ -71,7 +71,7 @@ refused. It is also the pause between two checks of whether this worker may repl
 _NEW_POD_S: Final = 2.0
 """The most seconds that a new Pod waits for the worker to bind its services. Then the Pod starts anyway."""
 _MAX_NAMED_ERRORS: Final = 3
-_MOST_LOGGED: Final = 10
+_MAX_LOGGED_REFUSALS: Final = 10
 
 
 class WorkerContext(NamedTuple):
@@ -114,10 +114,12 @@ class Worker:
         """The reader of the package's own metrics, or None if the operator does not allow them."""
         if config.exports_metrics:
             self.metrics = MetricsReader(normalized(config.package.name), config.shard)
+
         self._config = config
         self._context = context
         self._plane = context.plane
         self._version = version_of(config.package)
+
         self._latest: ProcessHandle | None = None
         self._processes: list[ProcessHandle] = []
         """All running processes, including those that drain."""
@@ -133,13 +135,16 @@ class Worker:
         Further Pods then do not wait.
         """
         self._progress = asyncio.Event()
-        peers = context.assignments
-        self._assignments = AddressAssignments(context.registry, context.view, self.name, 0, peers)
+
+        self._assignments = AddressAssignments(
+            context.registry, context.view, self.name, 0, context.assignments
+        )
         self._assignments.link_local = dict(config.link_local)
         self._assignments.before_move = self._plane.handover.prepare_move
-        peers.append(self._assignments)
+        context.assignments.append(self._assignments)
+
         self._watcher: CaptureSink | None = None
-        self._past: Counters = {}
+        self._exited_counters: Counters = {}
         """The counters of processes that have exited."""
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -183,8 +188,10 @@ class Worker:
         self._assignments.subnet_changed(before, keeps_disabled=True)
         if self._may_serve:
             self._assignments.retry(before.vni)
-        now = self._context.view().subnet_by_vni.get(before.vni)
-        if now is not None and not set(before.services) <= set(now.services) and self._is_supervising:
+
+        after = self._context.view().subnet_by_vni.get(before.vni)
+        has_lost_services = after is not None and not set(before.services) <= set(after.services)
+        if has_lost_services and self._is_supervising:
             self._in_background(self._revoke_after_grace(before))
 
     async def _revoke_after_grace(self, before: Subnet) -> None:
@@ -208,21 +215,21 @@ class Worker:
         most `_NEW_POD_S`. Return at once if the worker has failed, or has made no progress since an earlier
         wait timed out.
         """
-        sent = {each: each.session.sent for each in self._processes}
+        changes_sent = {process: process.session.sent for process in self._processes}
 
-        def is_done() -> bool:
+        def has_applied() -> bool:
             if self.serving is None:
                 return bool(self.problem)
-            return self.serving.session.has_applied(sent.get(self.serving, 0))
+            return self.serving.session.has_applied(changes_sent.get(self.serving, 0))
 
         def is_starting() -> bool:
             return self.serving is not None and self.serving.starts.is_starting(vpc_id)
 
         try:
             async with asyncio.timeout(_NEW_POD_S):
-                await self._until(lambda: self._is_late or (is_done() and not is_starting()))
+                await self._until(lambda: self._is_late or (has_applied() and not is_starting()))
         except TimeoutError:
-            self._is_late = not is_done()  # one VPC's slow start says nothing about the Pods of others
+            self._is_late = not has_applied()  # one VPC's slow start says nothing about the Pods of others
 
     async def _until(self, condition: Callable[[], object]) -> None:
         while not condition():
@@ -240,11 +247,15 @@ class Worker:
         if self.serving is None:
             raise NoAnswer(self.problem or f"worker {self.name}: its services are being loaded")
         rows = await self.serving.session.ask(what, *arguments)
-        refused = self._refusals() if what == "status" else {}
-        if refused:  # the worker assumes that all its addresses are bound
-            for row in (row for row in rows if isinstance(row, dict)):
-                place = str(row.get("subnet")), str(row.get("address")).partition(":")[0]
-                row["error"] = refused.get(place, row.get("error"))
+
+        # The worker assumes that all its addresses are bound. Only the daemon knows which it has refused.
+        refusals = self._refusals() if what == "status" else {}
+        if refusals:
+            for row in rows:
+                if isinstance(row, dict):  # third-party code may send anything
+                    subnet = str(row.get("subnet"))
+                    ip, _, _ = str(row.get("address")).partition(":")
+                    row["error"] = refusals.get((subnet, ip), row.get("error"))
         return rows
 
     async def state(self) -> WorkerState:
@@ -258,6 +269,7 @@ class Worker:
                 problem = ""
             except NoAnswer as error:
                 problem = str(error)
+
         return WorkerState(
             normalized(package.name),
             self._version,
@@ -279,10 +291,11 @@ class Worker:
         """Fetch the counters of the running processes that have served, and return their sum with those of
         all exited ones. A process that does not respond in time counts with its previous values.
         """
-        for process in [each for each in self._processes if each.has_served]:
+        served = [process for process in self._processes if process.has_served]
+        for process in served:
             with suppress(NoAnswer, *MALFORMED):
                 process.counters = counters_of(await process.session.ask("counters"))
-        return sum_of(self._past, *(each.counters for each in self._processes))
+        return sum_of(self._exited_counters, *(process.counters for process in self._processes))
 
     def overflows(self) -> int:
         """Return how many packets the kernel has dropped at the worker's current TAP, because it was not read
@@ -316,9 +329,12 @@ class Worker:
 
     def _regression_of(self, process: ProcessHandle) -> str:
         errors = process.starts.needed_for(self._served_ports())
-        causes = sorted(errors - {""})
-        more = len(causes) - _MAX_NAMED_ERRORS
-        return "; ".join(causes[:_MAX_NAMED_ERRORS]) + (f"; and {more} more" if more > 0 else "")
+        causes = sorted(errors - {""})  # "" is a start that is still in progress
+
+        named = causes[:_MAX_NAMED_ERRORS]
+        if len(causes) > _MAX_NAMED_ERRORS:
+            named.append(f"and {len(causes) - _MAX_NAMED_ERRORS} more")
+        return "; ".join(named)
 
     def _has_outcome(self, process: ProcessHandle) -> bool:
         """Return whether the process has started or failed wherever its predecessor serves."""
@@ -359,16 +375,17 @@ class Worker:
         """Promote a process that `--reload` has started, as soon as it works wherever the serving
         one does.
         """
-        logged = ""
+        logged_problem = ""
         while process is self._latest and process is not self.serving:
             problem = self._regression_of(process)
-            if problem and problem != logged:
+            if problem and problem != logged_problem:
                 log.error("worker %s: %s (the previous version still serves)", self.name, problem)
-                logged = problem
+                logged_problem = problem
 
-            if problem or not self._has_outcome(process) or await self._fails_trial():
+            has_started = not problem and self._has_outcome(process)
+            if not has_started or await self._fails_trial():
                 await asyncio.sleep(_POLL_S)
-            elif process is not self.serving:
+            elif process is not self.serving:  # it is promoted at once if the old one exits during the trial
                 self._promote(process)
                 self._progress.set()
 
@@ -405,7 +422,7 @@ class Worker:
         await self._stop_supervising()
         if self.serving is None and self._latest is not None and self._latest.has_served:
             self.serving = self._latest
-        await asyncio.gather(*(each.stop() for each in self._processes if each is not self.serving))
+        await asyncio.gather(*(process.stop() for process in self._processes if process is not self.serving))
 
     async def _stop_supervising(self) -> None:
         self._may_serve = False
@@ -429,22 +446,29 @@ class Worker:
 
     async def stop(self) -> None:
         await self._stop_supervising()
-        await asyncio.gather(*(each.stop() for each in self._processes))
+        await asyncio.gather(*(process.stop() for process in self._processes))
         self._assignments.clear()
 
     def _promote(self, process: ProcessHandle) -> None:
-        earlier = self.serving
+        """Make `process` the serving one: give it the addresses, and let its predecessor drain."""
+        predecessor = self.serving
         self.serving = process
         self.problem = ""
         process.has_served = True
-        for ifindex in process.identified - self._context.identities.keys():  # from its last owner
+
+        # A process from a previous owner may know Pods that were deleted since.
+        for ifindex in process.identified - self._context.identities.keys():
             process.session.write(("gone", ifindex))
             process.identify(ifindex, None)
+
         self._assignments.services = self._context.claim(self._config.package, process.services or ())
         self._move_addresses(process)
-        if earlier is not None:
-            self._in_background(_drain(earlier))
+
+        if predecessor is not None:
+            self._in_background(_drain(predecessor))
             return
+
+        # No process is left to finish the earlier connections, so their clients must be told.
         if self.counters["worker.restarts"]:
             log.info("worker %s: its services run again", self.name)
         self.wake_clients()
@@ -473,17 +497,19 @@ class Worker:
         return self._plane.path_of(ifindex)
 
     def on_request(self, process: ProcessHandle, request: Request) -> None:
+        """Apply to the maps that `process` has requested or given up an address or port."""
         if process is not self.serving or not self._may_serve:
-            return
+            return  # `_promote` applies the requests that a process has made before
         if request not in process.requests:
             self._assignments.unassign(request)
             return
+
         try:
             self._assignments.assign(request)
         except BindError as error:
             self._on_refused(process, request, error)
             self.counters["worker.refused_addresses"] += 1
-            if self.counters["worker.refused_addresses"] <= _MOST_LOGGED:
+            if self.counters["worker.refused_addresses"] <= _MAX_LOGGED_REFUSALS:
                 log.error("worker %s: %s", self.name, error)
 
     def _on_refused(self, process: ProcessHandle, request: Request, error: BindError) -> None:
@@ -509,11 +535,14 @@ class Worker:
 
     def on_exit(self, process: ProcessHandle) -> None:
         self._processes.remove(process)
-        self._past = sum_of(self._past, process.counters)
+        self._exited_counters = sum_of(self._exited_counters, process.counters)
+
+        # The next process inherits the TAP, which queues packets until then.
         if process is self._latest and self._is_supervising:
             self._spare_tap = process.tap
         elif process.tap is not None:
             process.tap.close()
+
         if process is self._latest:
             self._latest = None
         if process is self.serving:
@@ -556,7 +585,8 @@ class Worker:
         return process
 
     async def _keep_running(self) -> None:
-        delay = 0.0
+        """Start a new process whenever the latest one has ended, with a backoff after failures."""
+        delay_s = 0.0
         process = self._latest
         while True:
             began = time.monotonic()
@@ -564,25 +594,33 @@ class Worker:
                 if process is None:
                     process = self._own(await self._start_process())
                 status = await self._until_replaced(process)
-                how = _ending(status)
+                outcome = _describe_exit(status)
             except Exception as error:  # it must be tried again
                 status = -1
-                how = f"failed: {error!r}"
+                outcome = f"failed: {error!r}"
                 log.debug("worker %s", self.name, exc_info=True)
+
             has_served = process is not None and process.has_served
             process = None
-            if has_served and (status == 0 or time.monotonic() - began > HEALTHY_S):
-                delay = 0.0
+
+            # A process that has worked is replaced at once.
+            ran_s = time.monotonic() - began
+            if has_served and (status == 0 or ran_s > HEALTHY_S):
+                delay_s = 0.0
+
             self.counters["worker.restarts"] += 1
             if status == 0 and self._config.reload:
                 log.info("worker %s: a source file has changed: loaded again", self.name)
             else:
-                log.warning("worker %s %s: started again in %.1f s", self.name, how, delay)
+                log.warning("worker %s %s: started again in %.1f s", self.name, outcome, delay_s)
+
+            # Tell those who wait for the services, such as a new Pod, that they will not come.
             if not has_served and not self.problem:
-                self.problem = f"worker {self.name} {how} before its services ran (see the log)"
+                self.problem = f"worker {self.name} {outcome} before its services ran (see the log)"
                 self._progress.set()
-            await asyncio.sleep(delay)
-            delay = RESTARTS.after(delay)
+
+            await asyncio.sleep(delay_s)
+            delay_s = RESTARTS.after(delay_s)
 
     async def _until_replaced(self, process: ProcessHandle) -> int | None:
         """Wait until the process needs a successor, and return its exit status, or None if an earlier daemon
@@ -594,6 +632,7 @@ class Worker:
         await self._until(
             lambda: process is not self._latest or (process.is_outdated and self._config.reload)
         )
+
         if process is self.serving:
             self._latest = None
             return 0
@@ -602,9 +641,11 @@ class Worker:
 
     async def _start_process(self) -> ProcessHandle:
         tap = await self._prepare_tap()
-        config = self._config._replace(
-            sandbox=self._config.sandbox._replace(uid=egress_rules.uid_of(tap.ifindex))
-        )
+
+        # The egress rules recognise a worker by its uid.
+        sandbox = self._config.sandbox._replace(uid=egress_rules.uid_of(tap.ifindex))
+        config = self._config._replace(sandbox=sandbox)
+
         with ExitStack() as resources:
             group = ControlGroup(tap.name)
             resources.callback(group.close)
@@ -612,6 +653,10 @@ class Worker:
             return await self._spawn(config, tap, resources, on_started=group.add)
 
     async def _prepare_tap(self, *preferred: str) -> Tap:
+        """Return the TAP for the next process: the spare one if its device still exists, or else a
+        new one.
+        """
+
         def make() -> None:
             if self._spare_tap is not None:  # somebody has deleted the device
                 self._spare_tap.close()
@@ -632,8 +677,10 @@ class Worker:
         `on_started` is called with the pid while the process still waits for `config`.
         """
         config = config._replace(link=asdict(self._plane.link_of(tap)), tap_fds=tuple(tap.fds))
-        with ExitStack() as theirs:
-            connection, fds = await Connection.open(resources, theirs)
+
+        # We close the child's ends of the connection once it has inherited them.
+        with ExitStack() as child_ends:
+            connection, fds = await Connection.open(resources, child_ends)
             program = [sys.executable, "-u", "-P", "-m", self.profile.program, *map(str, fds)]
             child = ChildProcess(
                 program,
@@ -643,7 +690,9 @@ class Worker:
                 name=config.name,
             )
             resources.callback(child.kill)
-            on_started(await child.started)
+            pid = await child.started
+            on_started(pid)
+
         process = ProcessHandle(self, child, connection, tap, resources.pop_all())
         self._spare_tap = None
         process.session.write(config)
@@ -661,8 +710,8 @@ def _texts(rows: list[Any], key: str) -> dict[tuple[str, str], str]:
     """Return the non-empty values of the column `key`, such as "error", in a worker's status rows, by service
     name and Subnet name.
     """
-    found = (row for row in rows if isinstance(row, dict) and row.get(key))
-    return {(str(row.get("service")), str(row.get("subnet"))): str(row[key]) for row in found}
+    with_value = (row for row in rows if isinstance(row, dict) and row.get(key))
+    return {(str(row.get("service")), str(row.get("subnet"))): str(row[key]) for row in with_value}
 
 
 async def _drain(process: ProcessHandle) -> None:
@@ -674,7 +723,7 @@ async def _drain(process: ProcessHandle) -> None:
     await process.stop()
 
 
-def _ending(status: int | None) -> str:
+def _describe_exit(status: int | None) -> str:
     if status is None:
         return "ended"
     return f"ended with status {status}" if status >= 0 else f"was ended by signal {-status}"
