@@ -58,6 +58,7 @@ class PodController(Controller[Pod]):
             yield from self.objects.referring(Pod, changed)
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
+        """Return whether a change from `old` to `new` cannot affect any Pod's NetworkInterface."""
         match old, new:
             case Pod(), Pod():
                 return _request_of(old) == _request_of(new)
@@ -69,34 +70,43 @@ class PodController(Controller[Pod]):
 
     async def reconcile(self, pod: Pod) -> None:
         name = generated_names.interface(pod.name)
-        found = self.objects.get(NetworkInterface, name, pod.namespace)
+        existing = self.objects.get(NetworkInterface, name, pod.namespace)
+
         if pod.has_ended:
-            if found is not None and pod.releases_address:
-                await self.disown(found)
+            if existing is not None and pod.releases_address:
+                await self.disown(existing)
             return
+
         # A queue may hold back more Pods than the Subnet has addresses. A lab ignores the gates.
         if pod.spec.scheduling_gates and not self.installation.allocate_in_default:
-            if found is not None and found.is_owned_by(pod) and not pod.stateful_set:
-                await self.disown(found)  # of an earlier release
+            if existing is not None and existing.is_owned_by(pod) and not pod.stateful_set:
+                await self.disown(existing)  # of an earlier release
             return
+
         subnet = self.objects.get(Subnet, pod.subnet)
         if pod.spec.host_network or subnet is None:
             return
         if subnet.spec.vpc == DEFAULT_VPC and not self.installation.allocate_in_default:
-            return
+            return  # the cluster's own CNI plugin gives it an address
+
         reference = PodReference(name=pod.name, uid=pod.metadata.uid, interface=generated_names.POD_INTERFACE)
         spec = NetworkInterfaceSpec(
             pod_ref=reference, node_name=pod.spec.node_name, subnet=subnet.name, address=pod.pinned_address
         )
-        label = label_of(subnet.spec.vpc)
-        if found is not None and _is_for_another(found, spec, label):
-            await self.disown(found)
-            raise Conflict(f"{found} is replaced, because {pod} asks for another address")
-        is_inherited = found is not None and found.spec.pod_ref.uid != reference.uid
-        if found is not None and is_inherited and self.not_allowed(pod, subnet.name):
-            await self.disown(found)
-            raise Conflict(f"{found} is replaced, because {pod} may not have its address")
-        metadata = ObjectMeta(name=name, namespace=pod.namespace, labels={VPC_LABEL: label})
+        vpc_label = label_of(subnet.spec.vpc)
+
+        # The interface may be that of an earlier Pod with this name. After a Conflict, we are called again.
+        if existing is not None:
+            if _must_be_replaced(existing, spec, vpc_label):
+                await self.disown(existing)
+                raise Conflict(f"{existing} is replaced, because {pod} asks for another address")
+
+            is_inherited = existing.spec.pod_ref.uid != reference.uid
+            if is_inherited and self.not_allowed(pod, subnet.name):
+                await self.disown(existing)
+                raise Conflict(f"{existing} is replaced, because {pod} may not have its address")
+
+        metadata = ObjectMeta(name=name, namespace=pod.namespace, labels={VPC_LABEL: vpc_label})
         # The interface of a StatefulSet's Pod is kept for the next Pod of this name, which gets its address.
         await self.own(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
 
@@ -108,16 +118,19 @@ def _request_of(pod: Pod) -> object:
     return placement, pod.subnet, pod.pinned_address, pod.has_ended, pod.owners
 
 
-def _is_for_another(found: NetworkInterface, new: NetworkInterfaceSpec, label: str) -> bool:
-    """Return whether the existing interface `found` must be replaced: its Vpc label has another value than
-    `label`, or it was made for an earlier Pod whose Subnet or pinned address differs from those in `new`.
-    """
-    old = found.spec
-    has_moved = old.pod_ref.uid != new.pod_ref.uid and (old.subnet, old.address) != (new.subnet, new.address)
-    return has_moved or found.metadata.labels.get(VPC_LABEL, label) != label
+def _must_be_replaced(existing: NetworkInterface, new: NetworkInterfaceSpec, vpc_label: str) -> bool:
+    """Return whether an interface is of another Vpc, or of an earlier Pod that asked for another address."""
+    if existing.metadata.labels.get(VPC_LABEL, vpc_label) != vpc_label:
+        return True
+
+    old = existing.spec
+    is_of_earlier_pod = old.pod_ref.uid != new.pod_ref.uid
+    return is_of_earlier_pod and (old.subnet, old.address) != (new.subnet, new.address)
 
 
-def _is_about_to_get(new: NetworkInterface | ServiceNATAttachment, claim: AllocationClaim | None) -> bool:
+def _allocation_is_imminent(
+    new: NetworkInterface | ServiceNATAttachment, claim: AllocationClaim | None
+) -> bool:
     """Return whether the claim exists, and neither it nor the object has a condition yet, so that an address
     is about to be allocated.
 
@@ -126,11 +139,16 @@ def _is_about_to_get(new: NetworkInterface | ServiceNATAttachment, claim: Alloca
     return claim is not None and not claim.status.conditions and not new.status.conditions
 
 
-def _is_restored(objects: Objects, found: NetworkInterface | NetworkEndpoint) -> bool:
-    """Return whether the Pod of `found` is gone, and `found` has no owner with which it would be deleted."""
-    wanted = found.spec.pod_ref
-    pod = objects.get(Pod, wanted.name, found.namespace)
-    return not found.owners and wanted.uid not in ("", pod.metadata.uid if pod else "")
+def _is_orphaned(objects: Objects, resource: NetworkInterface | NetworkEndpoint) -> bool:
+    """Return whether the Pod of `resource` is gone, and it has no owner with which it would be deleted. That
+    happens after a restore from a backup.
+    """
+    pod_ref = resource.spec.pod_ref
+    if resource.owners or not pod_ref.uid:
+        return False
+
+    pod = objects.get(Pod, pod_ref.name, resource.namespace)
+    return pod is None or pod.metadata.uid != pod_ref.uid
 
 
 class NetworkEndpointController(Controller[NetworkEndpoint]):
@@ -142,7 +160,8 @@ class NetworkEndpointController(Controller[NetworkEndpoint]):
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         if isinstance(changed, Pod):
-            yield from (each for each in self.objects.referring(NetworkEndpoint, changed) if not each.owners)
+            endpoints = self.objects.referring(NetworkEndpoint, changed)
+            yield from (endpoint for endpoint in endpoints if not endpoint.owners)
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
         if isinstance(new, NetworkEndpoint):
@@ -151,7 +170,7 @@ class NetworkEndpointController(Controller[NetworkEndpoint]):
 
     async def reconcile(self, endpoint: NetworkEndpoint) -> None:
         is_lab = self.installation.allocate_in_default  # its kubelet sets no owners, and deletes them itself
-        if not is_lab and _is_restored(self.objects, endpoint):
+        if not is_lab and _is_orphaned(self.objects, endpoint):
             await self.disown(endpoint)
 
 
@@ -160,10 +179,12 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
     ignores_own_writes = True
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
+        """Return whether a change from `old` to `new` cannot affect the status of any interface."""
         match old, new:
             case Pod(), Pod():
-                is_same = old.metadata.labels == new.metadata.labels and old.named_ports == new.named_ports
-                return is_same and (old.status.pod_ip == new.status.pod_ip or self._has_started(old, new))
+                if old.metadata.labels != new.metadata.labels or old.named_ports != new.named_ports:
+                    return False
+                return old.status.pod_ip == new.status.pod_ip or self._has_started(old, new)
             case Subnet(), Subnet():
                 return old.spec == new.spec and old.status.is_true("Ready") == new.status.is_true("Ready")
             case Vpc(), Vpc():
@@ -176,79 +197,99 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
 
         If a write that is under way changes that address, `reconcile` queues the interface again.
         """
+        if old.status.pod_ip:
+            return False
         interfaces = self.objects.referring(NetworkInterface, new)
-        return not old.status.pod_ip and all(each.status.address == new.status.pod_ip for each in interfaces)
+        return all(interface.status.address == new.status.pod_ip for interface in interfaces)
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the interfaces to reconcile after a change of another object."""
         for subnet in owners_of_old_pool(changed):
             yield from self.objects.referring(NetworkInterface, subnet)
+
         match changed:
             case Subnet() | Pod():
                 yield from self.objects.referring(NetworkInterface, changed)
             case Namespace():
                 yield from self.objects.inside(NetworkInterface, changed.name)
             case Vpc() if changed.spec.allowed_namespaces is not None:
-                for each in self.objects.referring(Subnet, changed):
-                    yield from self.objects.referring(NetworkInterface, each)
+                for vpc_subnet in self.objects.referring(Subnet, changed):
+                    yield from self.objects.referring(NetworkInterface, vpc_subnet)
             case AllocationClaim() if changed.spec.resource_ref.kind == NetworkInterface.__name__:
-                user = changed.spec.resource_ref  # an owner reference does not name the namespace
-                yield Key(user.kind, user.name, user.namespace)
+                claimant = changed.spec.resource_ref  # an owner reference does not name the namespace
+                yield Key(claimant.kind, claimant.name, claimant.namespace)
 
     async def reconcile(self, interface: NetworkInterface) -> None:
-        if _is_restored(self.objects, interface):
+        """Claim an address for the interface, and write it, or why there is none, into its status."""
+        if _is_orphaned(self.objects, interface):
             await self.disown(interface)
             return
-        name = interface.spec.subnet
-        subnet = self.objects.get(Subnet, name)
+
+        subnet_name = interface.spec.subnet
+        subnet = self.objects.get(Subnet, subnet_name)
         if subnet is None:
             await self.release(interface)
-            text = f"Subnet {name} does not exist: create it, or delete the Pod"
+            text = f"Subnet {subnet_name} does not exist: create it, or delete the Pod"
             state = ready(False, "SubnetNotFound", text)
             await self.report(interface, state, address="", mac_address="")
             return
         if not interface.status.address and not subnet.status.is_true("Ready"):
-            state = ready(False, "SubnetNotReady", f"Subnet {name} is not ready: see its conditions")
+            state = ready(False, "SubnetNotReady", f"Subnet {subnet_name} is not ready: see its conditions")
             await self.report(interface, state)
             return
-        refusal = self.not_allowed(interface, name)
+
+        # A running Pod keeps its address even if its namespace may no longer use the Subnet.
+        refusal = self.not_allowed(interface, subnet_name)
         refusals = [refusal] if refusal and not self._has_address(interface) else []
         denied = self.refusal(interface, "NamespaceNotAllowed", refusals)
         if denied:
             await self.release(interface)
             await self.report(interface, denied, address="", mac_address="")
             return
-        wanted = AllocationValue(ip=interface.spec.address)
-        claim = await self.claim(interface, generated_names.subnet_pool(name), "status.address", wanted)
-        await self.release(interface, claim)
-        if _is_about_to_get(interface, claim):
+
+        pool = generated_names.subnet_pool(subnet_name)
+        pinned = AllocationValue(ip=interface.spec.address)
+        claim = await self.claim(interface, pool, "status.address", pinned)
+        await self.release(interface, claim)  # all claims but this one
+        if _allocation_is_imminent(interface, claim):
             return
+
         address = claim.status.value.ip if claim else ""
         pod = self.objects.get(Pod, interface.spec.pod_ref.name, interface.namespace)
-        state = ready(True, "ReconcileSucceeded")
-        if not address:
-            state = ready(False, "AddressPending", pending(claim))
-        # The Pod was started without juneau's CNI plugin.
-        elif pod is not None and pod.status.pod_ip not in ("", address):
-            text = f"{pod} has {pod.status.pod_ip} of another network, and is not in Subnet {name}"
-            state = ready(False, "PodNotInSubnet", f"{text}: delete it, and the next one will be")
+        state = _ready_condition(subnet_name, address, claim, pod)
         mac = str(addressing.pod_mac(IPv4Address(address))) if address else ""
         fields: dict[str, Any] = {"address": address, "mac_address": mac}
         if pod is not None and pod.metadata.uid == interface.spec.pod_ref.uid:
             fields |= {"pod_labels": pod.metadata.labels, "named_ports": pod.named_ports}
-        await self.report(interface, state, *_allowed(interface, refusal), *moved(claim), **fields)
+        await self.report(
+            interface, state, *_namespace_condition(interface, refusal), *moved(claim), **fields
+        )
+
         if interface.status.address not in ("", address):  # the checks above have relied on the old address
             self.enqueue(interface.key)
 
     def _has_address(self, interface: NetworkInterface) -> bool:
         """Return whether the interface has an address of the Subnet that its spec names now."""
-        name = generated_names.claim(
-            generated_names.subnet_pool(interface.spec.subnet), interface.key, "status.address"
-        )
-        claim = self.objects.get(AllocationClaim, name)
+        pool = generated_names.subnet_pool(interface.spec.subnet)
+        claim_name = generated_names.claim(pool, interface.key, "status.address")
+        claim = self.objects.get(AllocationClaim, claim_name)
         return bool(interface.status.address) and claim is not None and claim.is_owned_by(interface)
 
 
-def _allowed(interface: NetworkInterface, refusal: Refusal | None) -> Iterator[Condition]:
+def _ready_condition(subnet: str, address: str, claim: AllocationClaim | None, pod: Pod | None) -> Condition:
+    """Return the condition Ready of an interface whose `claim` has got `address`, or "" so far."""
+    if not address:
+        return ready(False, "AddressPending", pending(claim))
+
+    if pod is not None and pod.status.pod_ip not in ("", address):
+        # The Pod was started without juneau's CNI plugin.
+        text = f"{pod} has {pod.status.pod_ip} of another network, and is not in Subnet {subnet}"
+        return ready(False, "PodNotInSubnet", f"{text}: delete it, and the next one will be")
+
+    return ready(True, "ReconcileSucceeded")
+
+
+def _namespace_condition(interface: NetworkInterface, refusal: Refusal | None) -> Iterator[Condition]:
     """Yield the condition NamespaceAllowed. It is False if there is a `refusal`, which says why the namespace
     of a running Pod may no longer use its Subnet. Without one, yield it as True, but only if the interface
     has that condition already.
@@ -274,33 +315,38 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
                 yield from self.objects.referring(ServiceNATAttachment, Key("Vpc", changed.spec.vpc))
 
     async def reconcile(self, attachment: ServiceNATAttachment) -> None:
+        """Give a node its SNAT address in a provider Vpc, or delete an attachment that is not needed."""
         vpc = self.objects.get(Vpc, attachment.spec.vpc)
         node = self.objects.get(Node, attachment.spec.node_name)
-        is_ours = attachment.name == generated_names.nat_attachment(
-            attachment.spec.node_name, attachment.spec.vpc
-        )
+        expected_name = generated_names.nat_attachment(attachment.spec.node_name, attachment.spec.vpc)
+        is_ours = attachment.name == expected_name
         if vpc is None or node is None or not vpc.spec.nat_source_subnet or not is_ours:
             await self.disown(attachment)
             return
+
         label = label_of(vpc.name)
         if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release created it
             attachment = await self.store.label(attachment.with_metadata(labels={VPC_LABEL: label}))
             self.learn(attachment)
+
+        # In the cluster's own network the node has an address already. Elsewhere it claims one.
         claim = None
-        source = vpc.spec.nat_source_subnet
-        subnet = self.objects.get(Subnet, source)
+        subnet_name = vpc.spec.nat_source_subnet
+        subnet = self.objects.get(Subnet, subnet_name)
         if vpc.name == DEFAULT_VPC:
             address = node.internal_ip
             problem = f"Node {node.name} has no InternalIP: see its status.addresses"
         elif subnet is None or subnet.spec.vpc != vpc.name:
             address = ""
-            problem = f"Vpc {vpc.name} has no Subnet {source}: see the conditions of the Vpc"
+            problem = f"Vpc {vpc.name} has no Subnet {subnet_name}: see the conditions of the Vpc"
         else:
-            claim = await self.claim(attachment, generated_names.subnet_pool(source), "status.assignedIP")
+            pool = generated_names.subnet_pool(subnet_name)
+            claim = await self.claim(attachment, pool, "status.assignedIP")
             address = claim.status.value.ip if claim else ""
             problem = pending(claim)
-        await self.release(attachment, claim)
-        if _is_about_to_get(attachment, claim):
+        await self.release(attachment, claim)  # all claims but this one
+
+        if _allocation_is_imminent(attachment, claim):
             return
         state = ready(True, "ReconcileSucceeded") if address else ready(False, "AddressPending", problem)
         await self.report(attachment, state, assigned_ip=address)
