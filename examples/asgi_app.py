@@ -16,19 +16,28 @@ async def app(scope, receive, send):
         await hello(scope, receive, send)
     elif scope["type"] == "websocket":
         await echo(receive, send)
-    else:  # lifespan
-        while (event := (await receive())["type"]) != "lifespan.shutdown":
-            await send({"type": f"{event}.complete"})
-        await send({"type": f"{event}.complete"})
+    else:
+        await lifespan(receive, send)
+
+
+async def lifespan(receive, send):
+    while True:
+        event = await receive()
+        await send({"type": event["type"] + ".complete"})
+        if event["type"] == "lifespan.shutdown":
+            return
 
 
 async def hello(scope, receive, send):
-    size, more = 0, True
-    while more:
+    size = 0
+    more_body = True
+    while more_body:
         message = await receive()
         if message["type"] == "http.disconnect":
             return
-        size, more = size + len(message["body"]), message.get("more_body", False)
+        size += len(message["body"])
+        more_body = message.get("more_body", False)
+
     client, _ = scope["client"]
     body = f"hello {client}, this is uvicorn; {scope['method']} of {size} bytes\n".encode()
     headers = [(b"content-length", str(len(body)).encode()), (b"content-type", b"text/plain")]

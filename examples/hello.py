@@ -9,17 +9,22 @@ async def handle(reader, writer):
             pass
     except ValueError:  # a line over 64 KiB
         return
+
+    # Pods of different VPCs may have one address, so the connection also says where it comes from.
     client, _ = writer.get_extra_info("peername")
-    service, vpc, tenant = map(writer.get_extra_info, ("service", "vpc", "tenant"))
+    service = writer.get_extra_info("service")
+    vpc = writer.get_extra_info("vpc")
+    tenant = writer.get_extra_info("tenant")
+
     body = f"hello {client}, this is {service} of {vpc} ({tenant.vpc_id}/{tenant.subnet_id})\n"
-    writer.write(
-        f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
-    )
+    header = f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    writer.write((header + body).encode())
     await writer.drain()
 
 
 class Hello(VirtualService):
     """Answers in every Subnet at `.3`: `juneau lab up … --service examples/hello.py:Hello`."""
 
-    offset, tcp_ports = 3, (8080,)
+    offset = 3
+    tcp_ports = (8080,)
     handle_tcp = staticmethod(handle)

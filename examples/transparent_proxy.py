@@ -37,11 +37,13 @@ async def copy(reader, writer):
 
 
 async def tcp(request):
+    # Connect before accepting, so that the client gets the server's refusal.
     try:
         from_server, to_server = await asyncio.open_connection(*request.destination)
     except OSError as error:
         request.refuse(reason(error.errno))
         return
+
     is_complete = False
     try:
         from_client, to_client = await request.accept()
@@ -61,9 +63,8 @@ async def tcp(request):
 def reset(writer):
     """After a FIN, the server would take half an upload for a whole one."""
     if not writer.is_closing():
-        writer.get_extra_info("socket").setsockopt(
-            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
-        )
+        no_linger = struct.pack("ii", 1, 0)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
         writer.transport.abort()
 
 
@@ -93,16 +94,25 @@ class Mapping:
         except OSError:
             self.pass_on_error()
             return
+
         if flow := self.flows.get(sender[:2]):
             flow.send(data)
-        elif flow := next((each for each in self.flows.values() if each.destination[0] == sender[0]), None):
-            flow.send(data, sender=sender)  # another port of a host that the client has called
+            return
+
+        # A host that the client has called may answer from another port.
+        for flow in self.flows.values():
+            if flow.destination[0] == sender[0]:
+                flow.send(data, sender=sender)
+                return
 
     def pass_on_error(self):
         with suppress(BlockingIOError):
-            _, [(_, _, details)], _, destination = self.socket.recvmsg(0, 256, socket.MSG_ERRQUEUE)
-            (code,) = struct.unpack_from("I", details)
-            if code != errno.EMSGSIZE and (flow := self.flows.get(destination[:2])):
+            _, ancillary, _, destination = self.socket.recvmsg(0, 256, socket.MSG_ERRQUEUE)
+            [(_, _, extended_error)] = ancillary
+            (code,) = struct.unpack_from("I", extended_error)  # sock_extended_err begins with the errno
+
+            flow = self.flows.get(destination[:2])
+            if flow and code != errno.EMSGSIZE:
                 flow.refuse(reason(code))
 
     def close(self):
@@ -118,15 +128,19 @@ async def udp(flow):  # it is cancelled when the flow is idle
         mappings[flow.source] = Mapping(flow.source)
     mapping = mappings[flow.source]
     mapping.flows[flow.destination] = flow
+
+    # Each lookup has a new port, so DNS would otherwise displace quiet flows.
+    is_dns = flow.destination[1] == 53
+    idle_s = 10 if is_dns else None
     try:
         while True:
-            # Each lookup has a new port, so DNS would otherwise displace quiet flows.
-            async with asyncio.timeout(10 if flow.destination[1] == 53 else None):
-                mapping.send(await flow.receive(), flow.destination)
+            async with asyncio.timeout(idle_s):
+                data = await flow.receive()
+            mapping.send(data, flow.destination)
     except TimeoutError:
         pass
     finally:
-        if mapping.flows.get(flow.destination) is flow:
+        if mapping.flows.get(flow.destination) is flow:  # a newer flow may have replaced it
             del mapping.flows[flow.destination]
             if not mapping.flows:
                 mappings.pop(flow.source).close()
@@ -136,6 +150,7 @@ async def main():
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))  # each connection and mapping takes one
     limits = Limits(udp_sockets=min(files // 2, 16_384))
+
     async with open_stack("192.0.2.2", "fd00::2", fd=open_tun("tun0"), limits=limits) as stack:
         forwarder = stack.forward(tcp=tcp, udp=udp, udp_idle_s=UDP_IDLE_S)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, forwarder.close)

@@ -49,9 +49,10 @@ async def create_booking(booking: Booking, request: Request):
 
 async def book(client, guest, idempotency_key=None):
     """Retry until the booking is confirmed. Without a key, a request whose response was lost books twice."""
+    body = {"guest": guest, "idempotency_key": idempotency_key}
     while True:
         with contextlib.suppress(httpx.TransportError):
-            body = {"guest": guest, "idempotency_key": idempotency_key}
-            if (await client.post("http://api/bookings", json=body, timeout=1)).is_success:
+            response = await client.post("http://api/bookings", json=body, timeout=1)
+            if response.is_success:
                 return
         await asyncio.sleep(0.2)

@@ -35,6 +35,7 @@ class Broker(VirtualService):
     pod_env = {"BROKER_URL": "http://broker.juneau.{domain}"}
 
     async def serve(self, vpc):
+        # Callers share this session, so it keeps no cookies. Bodies pass through as they are.
         timeout = ClientTimeout(connect=30, sock_read=300)
         async with ClientSession(
             timeout=timeout,
@@ -45,6 +46,7 @@ class Broker(VirtualService):
             app = web.Application()
             app.router.add_route("*", "/{path:.*}", partial(self.handle, session))
             app.on_response_prepare.append(log_response)
+
             runner = web.AppRunner(app, access_log=None, shutdown_timeout=1, auto_decompress=False)
             await runner.setup()
             try:
@@ -63,6 +65,8 @@ class Broker(VirtualService):
             raise web.HTTPForbidden(text=f"no key for {pod.namespace}/{pod.service_account}\n") from None
         if request.method not in METHODS:
             raise web.HTTPMethodNotAllowed(request.method, METHODS)
+
+        # Only path and query come from the caller, and no redirect is followed: the key goes to one origin.
         origin = URL(self.read_secret("upstream").decode().strip()).origin()
         url = URL(f"{origin}/{request.rel_url.raw_path_qs.lstrip('/')}", encoded=True)
         headers = [*passed_on(request.headers), ("Authorization", f"Bearer {key}")]
@@ -74,13 +78,15 @@ class Broker(VirtualService):
             )
         except (ClientError, TimeoutError) as error:
             raise web.HTTPBadGateway(text=f"call the API: {type(error).__name__}\n") from None
+
         async with reply:
             response = web.StreamResponse(status=reply.status)
             for name, value in passed_on(reply.headers):
-                if (
-                    key not in value
-                ):  # Location and Link must lead to the broker: the next call needs the key too
-                    response.headers.add(name, value.replace(f"{origin}/", f"http://{request.host}/"))
+                if key in value:
+                    continue
+                # Location and Link must lead to the broker, because the next call needs the key too.
+                response.headers.add(name, value.replace(f"{origin}/", f"http://{request.host}/"))
+
             await response.prepare(request)
             async for chunk in reply.content.iter_any():
                 await response.write(chunk)

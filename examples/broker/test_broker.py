@@ -21,9 +21,9 @@ def seen():
 def net(seen):
     async def handle(request):
         keys = request.headers.getall("Authorization")
-        seen.append(
-            (request.method, request.path_qs, keys, dict(request.cookies), await request.content.read())
-        )
+        body = await request.content.read()
+        seen.append((request.method, request.path_qs, keys, dict(request.cookies), body))
+
         if request.path == "/headers":
             links = {
                 "ETag": '"1"',
@@ -33,11 +33,14 @@ def net(seen):
             response = web.json_response(dict(request.headers), status=206, headers=links)
             response.enable_compression()
             return response
+
+        # A careless API: it echoes the key, and sets a cookie.
         headers = {"X-Key": keys[0], "Set-Cookie": "session=1", "Location": "/elsewhere"}
         return web.Response(text="done", status=302 if request.path == "/moved" else 200, headers=headers)
 
     async def api():
-        await (await asyncio.get_running_loop().create_server(web.Server(handle), port=80)).serve_forever()
+        server = await asyncio.get_running_loop().create_server(web.Server(handle), port=80)
+        await server.serve_forever()
 
     secrets = {"upstream": b"http://api", "shop.web": b"key-1\n", "bank.web": b"key-2"}
     with ServiceNetwork(Broker(), secrets=secrets) as net:
@@ -97,11 +100,11 @@ def test_a_large_body_and_a_compressed_one_arrive_whole(net, shop, seen):
     async def body():
         yield bytes(2 << 20)
 
+    compressed = gzip.compress(b"a" * 999, mtime=0)
     net.run(call("PUT", data=body()), on=shop)
-    net.run(
-        call("PUT", data=gzip.compress(b"a" * 999, mtime=0), headers={"Content-Encoding": "gzip"}), on=shop
-    )
-    assert [each[-1] for each in seen] == [bytes(2 << 20), b"a" * 999]
+    net.run(call("PUT", data=compressed, headers={"Content-Encoding": "gzip"}), on=shop)
+
+    assert [received for *_, received in seen] == [bytes(2 << 20), b"a" * 999]
 
 
 def test_end_to_end_headers_pass_and_links_lead_to_the_broker(net, shop):

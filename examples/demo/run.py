@@ -63,23 +63,28 @@ async def without_a_lab():
     for vpc, ip in CLUSTER_IPS.items():
         node.view.put(Service("default", f"web-{vpc}", vpc, IPv4Address(ip)))
     await node.start()
+
+    # A relay passes what arrives at a port of this machine into the VPC, as if its Pod had sent it.
     for vpc, relay in relays.items():
         local = {}
         for target in node.addresses():
-            relay.add(sock := listen(target.proto, 0), target)
+            sock = listen(target.proto, 0)
+            relay.add(sock, target)
             local[str(target)] = sock.getsockname()
         await asyncio.to_thread(check, vpc, local)
         await relay.close()
+
     await node.close()
     print("demo: passed: the same addresses in two VPCs, and each Pod got the answers for its own VPC")
 
 
 def main():
-    tools = [f"no {tool}" for tool in ("ip", "curl", "dig") if not shutil.which(tool)]
-    missing = missing_for_labs() or ", ".join(tools)
+    missing_tools = [f"no {tool}" for tool in ("ip", "curl", "dig") if not shutil.which(tool)]
+    missing = missing_for_labs() or ", ".join(missing_tools)
     if not missing:
         lab = ["lab", "run", "-f", HERE, "--service", HELLO, "--", HERE / "check.sh"]
         os.execv(sys.executable, [sys.executable, "-P", "-m", "juneau.cli.main", *lab])
+
     if os.environ.get("JUNEAU_REQUIRE_ALL") == "1":
         sys.exit(f"demo: JUNEAU_REQUIRE_ALL=1, but a lab cannot run here: {missing}")
     with asyncio.Runner(loop_factory=Loop) as runner:

@@ -5,7 +5,7 @@ import redis.asyncio as redis
 from juneau.services import VpcService, get_readiness
 
 URL = "redis://redis.data.svc.cluster.local"
-MOST_KEYS = 1000  # of one VPC, so that it cannot fill the memory of Redis
+MAX_KEYS = 1000  # of one VPC, so that it cannot fill the memory of Redis
 LONGEST_LINE = 1024
 # Redis runs a script as one step. A lock would not do, because the VPC's Pods write on several nodes.
 SET_UNLESS_FULL = """
@@ -46,7 +46,7 @@ class Notes(VpcService, connects_to_pods=False):
             case b"get", key:
                 return await self.redis.hget(self.hash, key) or b""
             case b"set", key, value:
-                is_stored = await self.redis.eval(SET_UNLESS_FULL, 1, self.hash, key, value, MOST_KEYS)
+                is_stored = await self.redis.eval(SET_UNLESS_FULL, 1, self.hash, key, value, MAX_KEYS)
                 return b"ok" if is_stored else b"error: too many keys"
         return b"error: send `set KEY VALUE` or `get KEY`"
 

@@ -11,8 +11,8 @@ api = client.CoreV1Api()
 
 
 def pods() -> str:
-    found = api.list_namespaced_pod(os.environ["NAMESPACE"], _request_timeout=10).items
-    return "".join(f"{pod.metadata.namespace}/{pod.metadata.name} {pod.status.pod_ip}\n" for pod in found)
+    items = api.list_namespaced_pod(os.environ["NAMESPACE"], _request_timeout=10).items
+    return "".join(f"{pod.metadata.namespace}/{pod.metadata.name} {pod.status.pod_ip}\n" for pod in items)
 
 
 def download() -> str:
