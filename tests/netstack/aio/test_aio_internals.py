@@ -90,6 +90,16 @@ async def test_asyncio_has_what_the_functions_use(originals):
     assert asyncio_internals.is_tls_transport(upper)
 
 
+async def test_the_plain_transport_is_found_below_tls(originals):
+    tls = originals[asyncio_internals.TlsInternals]
+    plain = originals[asyncio_internals.TransportInternals]
+    tls._transport = plain  # as `connection_made` does, but without a handshake
+
+    assert asyncio_internals.plain_transport(asyncio_internals.tls_transport_of(tls)) is plain
+    assert asyncio_internals.plain_transport(plain) is plain
+    tls._transport = None
+
+
 def test_asyncios_loop_has_what_its_subprocesses_and_pipes_get_from_ours():
     loop = asyncio.SelectorEventLoop()
     loop.close()

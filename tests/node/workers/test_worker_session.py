@@ -25,8 +25,8 @@ from tests.node.workers.worker_sessions import sessions
         b"",
         b"nonsense",
         b"[]",
-        b'["followed", Infinity, []]',
-        b'["followed", "many", []]',
+        b'["followed", Infinity]',
+        b'["followed", "many"]',
         b'["answer"]',
         b'["answer", 1, "rows"]',
         b'["unknown"]',
@@ -64,18 +64,18 @@ async def test_a_message_longer_than_any_is_not_read() -> None:
 
 @pytest.mark.measures
 async def test_the_most_expensive_message_is_read() -> None:
-    head, tail = b'["followed", 1, [', b"[]]]"
+    # Empty lists cost the JSON parser most for each byte.
+    head, tail = b'["start", 1000, 1, "", [', b"[]]]"
     worst = head + b"[]," * ((messages.MOST_BYTES - len(head + tail)) // 3) + tail
-    view = ClusterView()
     async with sessions() as (session, _, _):
-        await session.send_view(lambda: view)
+        kinds = []
+        session._handle = lambda report: kinds.append(report[0])
         times = []
-        for count in range(1, 6):
-            message = worst.replace(b"1", b"%d" % count)
+        for _ in range(5):
             began = time.perf_counter()
-            session._receive(message)
+            session._receive(worst)
             times.append(time.perf_counter() - began)
-        assert session.is_ready
+        assert kinds == ["start"] * 5
     measure("worker.message", min(times) * 1000)
 
 
@@ -125,8 +125,8 @@ async def test_changes_during_the_first_view_come_after_it() -> None:
         found = messages.read_all(reader)
         kinds = [(await anext(found))[0] for _ in range(6)]
         assert kinds == ["view", "items", "items", "items", "synced", "remove"]
-        session._receive(b'["followed", 5, []]')
+        session._receive(b'["followed", 5]')
         assert session.is_ready
         assert not session.is_idle
-        session._receive(b'["followed", 6, []]')
+        session._receive(b'["followed", 6]')
         assert session.is_idle

@@ -1,0 +1,47 @@
+"""What the daemon learns of a service whose start fails."""
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from juneau.model.ids import Protocol, ServiceId
+from juneau.node.workers.daemon.service_process_handle import ProcessHandle
+from juneau.node.workers.daemon.service_starts import ServedPort, ServiceStarts
+from juneau.node.workers.services.service_runner import ServiceRunner
+from juneau.services import Registry, ServiceHost, VirtualService
+from tests.services.service_fakes import FakeMaps, FakeStack, subnet, view
+
+
+class Shop(VirtualService):
+    offset = 3
+    is_broken = True
+
+    async def start(self):
+        if self.is_broken:
+            raise RuntimeError("no database")
+
+
+@pytest.mark.parametrize("service_id", [ServiceId.DNS, 1000], ids=["built-in", "third-party"])
+async def test_the_daemon_knows_a_failure_until_the_service_runs(service_id):
+    shop = Shop()
+    shop.service_id = service_id
+    host = ServiceHost(Registry(FakeMaps(), lambda vpc_id: FakeStack()), [shop])
+    cluster = view(subnet("a-net", "a", 100))
+    served_before = [ServedPort(service_id, 1, Protocol.TCP, 80)]
+
+    handle = Mock(starts=ServiceStarts())
+    runner = Mock(host=host, _reported_starts={})
+    runner._tell = lambda report: ProcessHandle._handle(handle, json.loads(json.dumps(report)))
+
+    await host.update(cluster)
+    ServiceRunner._report_starts(runner)
+    assert handle.starts.errors_for_all_vpcs() == ("start shop: no database",)
+    assert handle.starts.needed_for(served_before) == {"start shop: no database"}
+
+    shop.is_broken = False
+    await host.update(cluster)
+    ServiceRunner._report_starts(runner)
+    assert handle.starts.errors_for_all_vpcs() == ()
+    assert handle.starts.needed_for(served_before) == set()
+    await host.close()
