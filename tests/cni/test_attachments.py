@@ -92,14 +92,17 @@ async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
     monkeypatch.setattr(veth, "remove", interfaces.remove)
     monkeypatch.setattr(socket, "if_nametoindex", interfaces.index)
     monkeypatch.setattr(socket, "if_nameindex", interfaces.all)
+
     world = AttachmentHarness(interfaces, tmp_path)
     await bootstrap(world.store, world.installation)
     controllers = Manager(world.store, CONTROLLERS, world.installation)
     tasks = [asyncio.create_task(world.reconciler.run()), asyncio.create_task(controllers.run())]
+
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         await world.apply(vpc("blue"), subnet("blue", "blue"), pod("a", "blue"))
         await world.reconciler.wait_synced()
         yield world
+
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
@@ -107,13 +110,16 @@ async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
 
 
 async def test_a_pod_starts_while_leftovers_are_removed(world: AttachmentHarness):
+    # `repair` finds a veth without a record, and is held while it removes that.
     world.interfaces.names.add("jclost")
     world.interfaces.may_remove.clear()
     repairing = asyncio.create_task(world.attachments.repair())
     await until(lambda: world.interfaces.removes)
+
     await world.start("a")
     world.interfaces.may_remove.set()
     await repairing
+
     assert len(world.interfaces.names) == 1
     assert world.connected == ["a"]
 
@@ -122,10 +128,14 @@ async def test_a_pod_stays_connected_if_a_list_lacks_its_interface(
     world: AttachmentHarness, monkeypatch: pytest.MonkeyPatch
 ):
     await world.start("a")
+
+    # Before Linux 6.9, a dump of all interfaces may miss one.
     monkeypatch.setattr(socket, "if_nameindex", list)
     await world.attachments.repair()
     assert len(world.interfaces.names) == 1
     assert world.connected == ["a"]
+
+    # Now it is really gone.
     world.interfaces.names.clear()
     await world.attachments.repair()
     assert world.connected == []
@@ -137,11 +147,12 @@ def is_refused(interface: res.NetworkInterface) -> bool:
 
 async def test_a_pod_of_another_network_can_start_again_in_its_subnet(world: AttachmentHarness):
     """For example after a reboot of the node."""
-    found = await world.store.get(res.Pod, "a", "default")
-    elsewhere = found.model_copy(update={"status": res.PodStatus(pod_ip="10.244.0.9")})
+    stored_pod = await world.store.get(res.Pod, "a", "default")
+    elsewhere = stored_pod.model_copy(update={"status": res.PodStatus(pod_ip="10.244.0.9")})
     await world.store.update_status(elsewhere)
-    interfaces = world.reconciler.informer.objects
-    await until(lambda: any(is_refused(found) for found in interfaces.all(res.NetworkInterface)))
+    objects = world.reconciler.informer.objects
+    await until(lambda: any(is_refused(interface) for interface in objects.all(res.NetworkInterface)))
+
     await world.start("a")
     assert world.connected == ["a"]
 

@@ -92,7 +92,12 @@ def test_each_vpc_has_a_whole_lifespan(how):
         net.vpc("blue")
         net.vpc("green")
         assert events == ["start"] * 2
-    assert sorted(events[2:]) == ["main has ended"] * 2 * (how != "factory") + ["stop"] * 2
+
+    at_shutdown = sorted(events[2:])
+    if how == "factory":
+        assert at_shutdown == ["stop", "stop"]
+    else:
+        assert at_shutdown == ["main has ended", "main has ended", "stop", "stop"]
     assert (signal.getsignal(signal.SIGINT), asyncio.run, asyncio.new_event_loop) == handlers
 
 

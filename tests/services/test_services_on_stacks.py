@@ -65,22 +65,27 @@ async def test_a_bad_handler_does_not_affect_other_connections():
         writer.write(b"fine")
 
     async with node(FunctionService(handle, name="t", tcp_ports=(7,))) as n:
-        clients = {name: await n.connect(7) for name in (b"raise", b"hang", b"flood")}
-        for name, (_, writer) in clients.items():
-            writer.write(name + b"\n")
+        raising_reader, raising_writer = await n.connect(7)
+        _, hanging_writer = await n.connect(7)
+        flooded_reader, flooded_writer = await n.connect(7)
+        raising_writer.write(b"raise\n")
+        hanging_writer.write(b"hang\n")
+        flooded_writer.write(b"flood\n")
+
         assert await n.fetch(b"\n", 7) == b"fine"
         with pytest.raises(ConnectionResetError):
-            await clients[b"raise"][0].read()
-        flood = await clients[b"flood"][0].read()
-        assert len(flood) == 20_000_004
+            await raising_reader.read()
+        assert len(await flooded_reader.read()) == 20_000_004  # 200 writes of 100,000 bytes, and "fine"
         assert count(n, "tcp.handler_errors", "t") == 1
-        for _, writer in clients.values():
+
+        for writer in (raising_writer, hanging_writer, flooded_writer):
             writer.close()
 
 
 async def test_a_connection_above_the_quota_of_unsent_data_is_reset():
     """The client does not read, and the handler writes without `drain`. Other clients are still served."""
-    block, lost = bytes(1_000_000), asyncio.Event()
+    block = bytes(1_000_000)
+    lost = asyncio.Event()
 
     async def handle(reader, writer):
         if await reader.readline() == b"flood\n":
@@ -96,6 +101,7 @@ async def test_a_connection_above_the_quota_of_unsent_data_is_reset():
         writer.transport.pause_reading()
         writer.write(b"flood\n")
         await asyncio.wait_for(lost.wait(), 10)
+
         assert await n.fetch(b"\n", 7) == b"fine"
         with pytest.raises(ConnectionResetError):
             await reader.read()
@@ -109,19 +115,20 @@ async def test_data_in_either_direction_keeps_a_connection_from_being_idle():
 
     async def handle(reader, writer):
         if await reader.readline():
-            for _ in range(30):
+            for _ in range(30):  # for 0.6 s, which is three times the idle limit
                 writer.write(b".")
                 await asyncio.sleep(0.02)
 
     service = FunctionService(handle, name="t", tcp_ports=(7,))
     service.tcp_limits = TcpLimits(idle_s=0.2)
     async with node(service) as n:
-        quiet = await n.connect(7)
+        silent_reader, silent_writer = await n.connect(7)
         assert await n.fetch(b"go\n", 7) == b"." * 30
+
         with pytest.raises(ConnectionResetError):
-            await quiet[0].read()
+            await silent_reader.read()
         assert count(n, "tcp.idle", "t") == 1
-        quiet[1].close()
+        silent_writer.close()
 
 
 async def test_connections_above_the_limit_are_reset_and_to_unbound_ports_refused():
@@ -131,17 +138,20 @@ async def test_connections_above_the_limit_are_reset_and_to_unbound_ports_refuse
     service = FunctionService(handle, name="t", tcp_ports=(7,))
     service.tcp_limits = TcpLimits(connections=1)
     async with node(service) as n:
-        first, second = await n.connect(7), await n.connect(7)
+        first_reader, first_writer = await n.connect(7)
+        second_reader, second_writer = await n.connect(7)
         with pytest.raises(ConnectionResetError):
-            await second[0].read()
+            await second_reader.read()
         with pytest.raises(ConnectionRefusedError):
             await n.connect(8)
+
+        # The first connection lasts until the service stops.
         await n.host.close()
         with pytest.raises(ConnectionResetError):
-            await first[0].read()
+            await first_reader.read()
         assert n.registry.bindings() == ()
-        for _, writer in (first, second):
-            writer.close()
+        first_writer.close()
+        second_writer.close()
 
 
 async def test_connections_count_before_their_tls_handshake():
@@ -154,15 +164,20 @@ async def test_connections_count_before_their_tls_handshake():
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         limits = TcpLimits(connections_per_client=2)
         await n.registry.listen_tcp(spec(443), handle, limits=limits, name="t", ssl=tls)
+
         clients = [await n.connect(443) for _ in range(3)]
+        third_reader, _ = clients[2]
         with pytest.raises(ConnectionResetError):
-            await clients[2][0].read()
+            await third_reader.read()
         assert count(n, "tcp.refused_per_client", "t") == 1
-        clients[0][1].transport.abort()
+
+        _, first_writer = clients[0]
+        first_writer.transport.abort()
         await asyncio.sleep(0.01)
         clients.append(await n.connect(443))
         await asyncio.sleep(0.01)
         assert count(n, "tcp.refused_per_client", "t") == 1, "an ended connection does not count"
+
         for _, writer in clients:
             writer.transport.abort()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from juneau.netstack.events import Accepted, Closed
@@ -58,6 +60,8 @@ def test_syn_ack_offers_the_options_of_the_syn():
         packets.mss(1_460) + packets.SACK_OK + packets.timestamps(7, 0) + packets.NOP + packets.wscale(9)
     )
     tcp = syn_ack(host, everything)
+
+    # The MTU of 1,450 less 40 bytes of headers, and the scale that a buffer of 1 MiB needs.
     assert (tcp.mss, tcp.sack_ok, tcp.wscale) == (1_410, True, 5)
     assert tcp.timestamps[1] == 7
 
@@ -72,7 +76,7 @@ def test_our_syn_offers_all_options_in_the_order_of_linux():
     host = Host(TcpSettings())
     host.tcp.connect(THEIRS, local=Endpoint(OURS.ip, 0), path="p", now=host.now)
     (syn,) = host.sent()
-    assert [o.kind for o in syn.tcp.options] == [2, 4, 8, 1, 3]
+    assert [option.kind for option in syn.tcp.options] == [2, 4, 8, 1, 3]  # MSS, SACK, timestamp, NOP, scale
     assert 32_768 <= syn.tcp.sport <= 60_999
 
 
@@ -169,15 +173,18 @@ def test_paws_expires_after_24_days():
 def test_which_timestamp_is_echoed(isns):
     """RFC 7323 4.3: a delayed ACK echoes the first segment it covers; after a gap, the last one in order."""
     host, peer, _conn = established(TcpSettings(), **isns)
-    for ts, at in ((10, 1), (20, 101)):
-        peer.ts = ts
-        peer.inject("A", at, 1, bytes(100))
-    seen = host.advance(50 * MILLISECOND)
-    assert seen[0][1].tcp.timestamps[1] == 10
+
+    peer.ts = 10
+    peer.inject("A", 1, 1, bytes(100))
+    peer.ts = 20
+    peer.inject("A", 101, 1, bytes(100))
+    _, delayed_ack = host.advance(50 * MILLISECOND)[0]
+    assert delayed_ack.tcp.timestamps[1] == 10
+
     peer.ts = 30
-    peer.inject("A", 1_201, 1, bytes(100))
-    (dup,) = host.sent()
-    assert dup.tcp.timestamps[1] == 10
+    peer.inject("A", 1_201, 1, bytes(100))  # after a gap of 1,000 bytes
+    (duplicate_ack,) = host.sent()
+    assert duplicate_ack.tcp.timestamps[1] == 10
 
 
 def test_a_segment_without_the_negotiated_timestamp_is_dropped_by_default():
@@ -227,15 +234,20 @@ def test_backlog_like_linux():
     """The accept queue takes `backlog` + 1 connections. While it is full, SYNs and last ACKs are dropped."""
     host, listener = listening(NO_TIMESTAMPS, backlog=2)
     peers = [Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i)) for i in range(5)]
+
+    # Four handshakes begin, but only three fit into the queue.
     for peer in peers[:4]:
         peer.inject("S")
         assert peer.one().flags == "SA"
     for peer in peers[:4]:
         peer.inject("A", 1, 1)
     assert (listener.waiting, host.tcp.half_open) == (3, 1)
+
     peers[4].inject("S")
     assert peers[4].got() == []
-    assert host.counters["tcp.drop.accept_queue_full"] == 2
+    assert host.counters["tcp.drop.accept_queue_full"] == 2  # the fourth ACK and the fifth SYN
+
+    # Once there is room, the fourth peer's next segment completes its handshake.
     while listener.accept() is not None:
         pass
     peers[3].inject("A", 1, 1, b"waited")
@@ -245,19 +257,23 @@ def test_backlog_like_linux():
 def test_closing_a_listener_resets_peers_in_established():
     """These peers may wait for data. Other half-open connections get a RST only for their next segment."""
     host, listener = listening(NO_TIMESTAMPS, backlog=0)
-    peers = [Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i)) for i in range(3)]
-    for peer in peers:
+    queued, overflowed, silent = (Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i)) for i in range(3))
+    for peer in (queued, overflowed, silent):
         peer.inject("S")
         peer.one()
-    for peer in peers[:2]:
-        peer.inject("A", 1, 1)
+
+    # Two peers enter ESTABLISHED, but the accept queue has room for one.
+    queued.inject("A", 1, 1)
+    overflowed.inject("A", 1, 1)
     assert (listener.waiting, host.tcp.half_open) == (1, 2)
+
     listener.close(host.now)
-    for peer, packet in zip((peers[1], peers[0]), host.sent(), strict=True):
+    for peer, packet in zip((overflowed, queued), host.sent(), strict=True):
         assert peer.see(packet).short == ("RA", 1, 0, 1)
         assert packet.tcp.dport == peer.local.port
-    peers[2].inject("A", 1, 1)
-    assert peers[2].one().short == ("R", 1, 0, 0)
+
+    silent.inject("A", 1, 1)
+    assert silent.one().short == ("R", 1, 0, 0)
     assert host.tcp.half_open == 0
 
 
@@ -307,11 +323,15 @@ def test_connection_limit():
     peer.inject("S")
     peer.one()
     peer.inject("A", 1, 1)
+
+    # At the limit, no connection opens in either direction.
     other = Peer(host, local=Endpoint(THEIRS.ip, 3_001))
     other.inject("S")
     assert other.got() == []
     with pytest.raises(Refused):
         host.tcp.connect(THEIRS, local=Endpoint(OURS.ip, 0), path="p", now=host.now)
+
+    # The end of the first makes room.
     listener.accept().abort(host.now)
     other.inject("S")
     assert other.got()[-1].flags == "SA"
@@ -340,10 +360,14 @@ def test_one_client_cannot_exhaust_the_connection_limit():
         peer.inject("A", 1, 1)
     assert listener.waiting == 2
     assert host.counters["tcp.drop.connection_limit"] == 1
+
+    # Another address still gets in.
     host.take()
     other = Peer(host, local=Endpoint(THEIRS.ip + 1, 3_000))
     other.inject("S")
     assert other.one().flags == "SA"
+
+    # Our own connections to the first address count towards its limit too.
     with pytest.raises(Refused):
         host.tcp.connect(THEIRS, local=Endpoint(OURS.ip, 0), path="p", now=host.now)
     listener.accept().abort(host.now)
@@ -353,42 +377,57 @@ def test_one_client_cannot_exhaust_the_connection_limit():
 @pytest.mark.parametrize("closed", [True, False])
 def test_queued_bytes_of_many_connections_are_bounded(closed):
     """Each has less than the longest queue that a service may have. Closed ones still hold their data."""
-    size, limit = 900_000, 16 << 20
+    size = 900_000
+    limit = 16 << 20
     host, listener = listening(NO_TIMESTAMPS, limits=Limits(send_queue_bytes=limit))
-    conns = []
-    for port in range(40):
-        ip = THEIRS.ip + (port == 39)
-        peer = Peer(host, local=Endpoint(ip, 3_000 + port))
+
+    def queue_for(ip, port):
+        peer = Peer(host, local=Endpoint(ip, port))
         peer.inject("S")
         peer.inject("A", 1, 1)
-        conns.append(listener.accept())
-        conns[-1].send(bytes(size), host.now)
+        conn = listener.accept()
+        conn.send(bytes(size), host.now)
         if closed:
-            conns[-1].close(host.now)
+            conn.close(host.now)
+        return conn
+
+    for port in range(3_000, 3_039):  # about twice the limit
+        queue_for(THEIRS.ip, port)
+    other_conn = queue_for(THEIRS.ip + 1, 3_039)
+
+    # One client may hold half of the limit.
     held = sum(conn.send_queue_bytes for conn in host.tcp.connections())
     assert limit / 2 - size < held <= limit / 2 + size
-    assert conns[-1].state >= State.ESTABLISHED, "another client has little"
+    assert other_conn.state >= State.ESTABLISHED, "another client has little"
+
     reasons = [event.reason for event in host.take_events() if isinstance(event, Closed)]
-    assert reasons == ([] if closed else [CloseReason.QUOTA] * host.counters["tcp.unsent_quota"])
+    if closed:
+        assert reasons == [], "an application that has closed gets no events"
+    else:
+        assert reasons == [CloseReason.QUOTA] * 30, "9 of the 39 fit into 8 MiB"
+        assert host.counters["tcp.unsent_quota"] == 30
 
 
 def test_a_write_ends_as_many_connections_as_the_limit_needs():
     """What another client has downloaded since may need more than one. The writer itself is the first."""
-    half = 1 << 19
-    host, listener = listening(NO_TIMESTAMPS, limits=Limits(send_queue_bytes=32 * half))
+    unit = 1 << 19
+    host, listener = listening(NO_TIMESTAMPS, limits=Limits(send_queue_bytes=32 * unit))
 
     def connections(ip: int, count: int) -> list[TcpConnection]:
-        found = []
+        conns = []
         for port in range(count):
             peer = Peer(host, local=Endpoint(ip, 3_000 + port))
             peer.inject("S")
             peer.inject("A", 1, 1)
-            found.append(listener.accept())
-            found[-1].send(bytes(half), host.now)
-        return found
+            conns.append(listener.accept())
+            conns[-1].send(bytes(unit), host.now)
+        return conns
 
-    first, second = connections(THEIRS.ip, 15), connections(THEIRS.ip + 1, 8)
+    first = connections(THEIRS.ip, 15)
+    second = connections(THEIRS.ip + 1, 8)
     assert host.counters["tcp.unsent_quota"] == 0
+
+    # A client may hold half of what the others leave: (32 - 8) / 2 = 12 units, and the first has 15.
     first[0].send(b"x", host.now)
     assert host.counters["tcp.unsent_quota"] == 3
     assert {conn.state for conn in second} == {State.ESTABLISHED}
@@ -456,6 +495,8 @@ def test_ephemeral_ports_run_out():
 def test_buffered_bytes_of_all_connections_are_bounded():
     limits = Limits(buffered_bytes=50_000)
     host, listener = listening(NO_TIMESTAMPS, Link(mtu=1_040), limits)
+
+    # 20 peers send 10,000 bytes each, which is four times the limit.
     for i in range(20):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S", options=packets.mss(1_000))
@@ -465,6 +506,7 @@ def test_buffered_bytes_of_all_connections_are_bounded():
             peer.inject("A", 1 + 1_000 * n, 1, bytes(1_000))
     assert host.tcp.buffered <= 50_000
     assert host.counters["tcp.drop.buffer_limit"] > 0
+
     while (conn := listener.accept()) is not None:
         read_all(conn)
     assert host.tcp.buffered == 0
@@ -495,14 +537,20 @@ def test_the_buffer_limit_is_exact():
     limits = Limits(buffered_bytes=50_000)
     everyone = list(connections(20, limits))
     host = everyone[0][0]
+
+    # Out-of-order data: 40,000 bytes in all, each part behind a gap.
     for _, peer, _ in everyone:
         peer.inject("A", 1_001, 1, bytes(2_000))
         assert host.tcp.buffered <= 37_500, "the last quarter is for in-order data"
+
+    # In-order data, far above the limit.
     for _, peer, _ in everyone:
         peer.inject("A", 1, 1, bytes(30_000))
         assert host.tcp.buffered <= 50_000
     assert host.counters["tcp.drop.buffer_limit"] > 20
     assert host.tcp.buffered >= 43_750, "the last eighth is shared out"
+
+    # Reading frees all but the out-of-order data, and an abort frees that too.
     for _, _, conn in everyone:
         read_all(conn)
         assert conn.rcv.ooo.size + conn.recv_queue_bytes <= 2_000
@@ -513,42 +561,57 @@ def test_the_buffer_limit_is_exact():
 
 def test_the_part_within_the_buffer_limit_is_accepted_and_acknowledged():
     ((host, peer, conn),) = connections(1, Limits(buffered_bytes=11_429))  # 10,000 and the reserve
-    stream = bytes(range(250)) * 120
-    at, got = 0, b""
-    while at < len(stream):
-        peer.inject("FA", 1 + at, 1, stream[at:])
-        (ack,) = peer.got()
-        assert ack.ack == 1 + min(at + 10_000, len(stream)) + (at + 10_000 >= len(stream))
-        at += 10_000
-        got += read_all(conn)
-    assert got == stream
+    stream = bytes(range(250)) * 120  # 30,000 bytes
+
+    # The peer always sends all the rest. Its FIN counts only in the last round, when all data fits.
+    received = b""
+    for offset, expected_ack in ((0, 10_001), (10_000, 20_001), (20_000, 30_002)):
+        peer.inject("FA", 1 + offset, 1, stream[offset:])
+        assert peer.one().ack == expected_ack
+        received += read_all(conn)
+
+    assert received == stream
     assert conn.at_eof
     assert host.counters["tcp.drop.buffer_limit"] == 2
 
 
 def test_in_order_data_replaces_out_of_order_data_at_the_limit():
-    (_, greedy, hoarder), (_, peer, conn) = connections(2, Limits(buffered_bytes=11_429))
+    limits = Limits(buffered_bytes=11_429)  # 10,000 bytes, and a reserve of one eighth
+    (_, other_peer, other_conn), (_, peer, conn) = connections(2, limits)
+
+    # 4,000 bytes wait behind two gaps.
     peer.inject("A", 1_001, 1, b"b" * 2_000)
     peer.inject("A", 4_001, 1, b"d" * 2_000)
-    greedy.inject("A", 1, 1, bytes(30_000))
-    assert hoarder.recv_queue_bytes == 6_000
+
+    # Another connection takes the rest of the memory.
+    other_peer.inject("A", 1, 1, bytes(30_000))
+    assert other_conn.recv_queue_bytes == 6_000
+
+    # The segment that fills the first gap must be accepted even so.
     peer.got()
     peer.inject("A", 1, 1, b"a" * 1_000)
     assert read_all(conn) == b"a" * 1_000 + b"b" * 2_000
     assert peer.got()[-1].ack == 3_001
+
+    # The last data was dropped to make room, so the peer sends it again.
     peer.inject("A", 3_001, 1, b"c" * 1_000 + b"d" * 2_000)
     assert read_all(conn) == b"c" * 1_000 + b"d" * 2_000
 
 
 def test_a_window_probe_is_answered_at_the_buffer_limit():
-    (_, peer, conn), (host, other, _) = connections(2, Limits(rcv_buffer=4_000, buffered_bytes=9_143))
+    limits = Limits(rcv_buffer=4_000, buffered_bytes=9_143)  # two full buffers, and a reserve of one eighth
+    (_, peer, conn), (host, other, _) = connections(2, limits)
     peer.inject("A", 1, 1, bytes(4_000))
     other.inject("A", 1, 1, bytes(4_000))
     assert host.tcp.buffered == 8_000
+
+    # The probe's byte is refused, but it gets an ACK.
     peer.got()
     peer.inject("A", 4_001, 1, b"p")
     (ack,) = peer.got()
     assert (ack.ack, ack.wnd) == (4_001, 0)
+
+    # Reading opens the window again.
     read_all(conn)
     assert peer.got()[-1].wnd >= 4_000 - 31
     peer.inject("A", 4_001, 1, b"p")
@@ -562,8 +625,9 @@ def test_a_window_probe_is_answered_at_the_buffer_limit():
 def test_a_client_connects_by_syn_cookie(timestamps):
     host, listener = listening(TcpSettings(), limits=Limits(half_open=1), iss=None)
     flood = Peer(host, local=Endpoint(THEIRS.ip, 2_000))
-    flood.inject("S")
+    flood.inject("S")  # this fills the SYN queue
     host.take()
+
     options = packets.mss(1_400) + packets.SACK_OK + packets.NOP + packets.wscale(9)
     if timestamps:
         options += packets.timestamps(50, 0)
@@ -572,17 +636,22 @@ def test_a_client_connects_by_syn_cookie(timestamps):
     (answer,) = host.sent()
     assert host.counters["tcp.syn_cookies_sent"] == 1
     assert host.tcp.half_open == 1
+
+    # The client's ACK returns the cookie.
     client.remote_iss = answer.tcp.seq
     if timestamps:
         client.ts, client.ts_ecr = 51, answer.tcp.timestamps[0]
     client.inject("A", 1, 1, b"request")
     conn = listener.accept()
     assert read_all(conn) == b"request"
+
+    # The cookie rounds the MSS down to 1,360. Other options survive only in a timestamp, of 12 bytes.
     info = conn.info()
-    assert info.timestamps is timestamps
-    assert info.sack is timestamps
-    assert info.snd_wscale == (9 if timestamps else 0)
-    assert info.snd_mss == (1_360 - 12 if timestamps else 1_360)
+    if timestamps:
+        assert (info.timestamps, info.sack, info.snd_wscale, info.snd_mss) == (True, True, 9, 1_348)
+    else:
+        assert (info.timestamps, info.sack, info.snd_wscale, info.snd_mss) == (False, False, 0, 1_360)
+
     conn.send(b"reply", host.now)
     (reply,) = host.sent()
     assert reply.tcp.payload == b"reply"
@@ -633,10 +702,11 @@ def test_frag_needed_lowers_the_mss_and_retransmits(isns):
     conn.send(bytes(5_000), host.now)
     first = peer.got()
     assert len(first[0].payload) == 1_000
+
     host.tcp.receive_icmp_error(flow(conn), IcmpErrorKind.FRAG_NEEDED, 700, conn.snd.una, host.now)
     resent = peer.got()
     assert sum(len(s.payload) for s in resent) == 5_000
-    assert max(len(s.payload) for s in resent) == 660
+    assert max(len(s.payload) for s in resent) == 660  # 700 less 40 bytes of headers
     assert conn.info().pmtu == 700
 
 
@@ -685,16 +755,22 @@ def test_congestion_experienced_is_echoed_until_cwr(isns):
     host = Host(adjusted(NO_TIMESTAMPS, ecn="passive"), iss=isns["host_iss"])
     listener = host.tcp.listen(OURS)
     peer = Peer(host, iss=isns["peer_iss"], remote_iss=isns["host_iss"])
+
+    # E is the flag ECE, and C is CWR. A SYN with both asks for ECN.
     peer.inject("SEC", options=packets.mss(1_000))
     assert peer.one().flags == "SAE"
     peer.inject("A", 1, 1)
     conn = listener.accept()
+
+    # A router marks one packet with CE (3). All ACKs echo that until the peer sends CWR.
     peer.inject("A", 1, 1, b"a", tos=3)
     assert peer.one().flags == "AE"
     peer.inject("A", 2, 1, b"b" * 2_000)
     assert peer.got()[-1].flags == "AE"
     peer.inject("AC", 2_002, 1, b"c" * 2_000)
     assert peer.got()[-1].flags == "A"
+
+    # Our own data has ECT(0) (2) in its IP header, and an echo reduces our cwnd.
     conn.send(bytes(8_000), host.now)
     (first, *_) = host.take()
     assert first.header[1] & 3 == 2
@@ -760,11 +836,13 @@ def test_only_acks_of_bulk_data_are_urgent(isns):
     host, peer, _conn = established(**isns)
     peer.inject("A", 1, 1, b"x")
     assert not host.tcp.has_urgent_ack
+
     peer.inject("A", 2, 1, bytes(1_000))
     peer.inject("A", 1_002, 1, bytes(1_000))
     assert host.tcp.has_urgent_ack
     peer.got()
     assert not host.tcp.has_urgent_ack
+
     peer.inject("A", 4_002, 1, bytes(1_000))  # a gap: the peer's loss recovery needs the ACK
     assert host.tcp.has_urgent_ack
 
@@ -781,13 +859,18 @@ def test_nagle_delays_small_segments(isns):
     host, peer, conn = established(adjusted(NO_TIMESTAMPS, nodelay=False), **isns)
     conn.send(b"a", host.now)
     assert peer.one().payload == b"a"
+
+    # While that is unacknowledged, only full segments of 1,000 bytes leave.
     conn.send(b"b", host.now)
     conn.send(b"c", host.now)
     assert peer.got() == []
     conn.send(bytes(1_500), host.now)
     assert [len(s.payload) for s in peer.got()] == [1_000]
+
+    # The ACK releases the rest of the 1,502 bytes.
     peer.inject("A", 1, 1_002)
     assert [len(s.payload) for s in peer.got()] == [502]
+
     conn.nodelay = True
     conn.send(b"d", host.now)
     assert peer.one().payload == b"d"
@@ -799,6 +882,8 @@ def test_keepalive(isns):
     ((at, probe),) = host.advance(11 * SECOND)
     assert at == 10 * SECOND
     assert peer.see(probe).short == ("A", 0, 0, 1)
+
+    # An answer restarts the idle time. Then three probes go unanswered.
     peer.inject("A", 1, 1)
     assert host.advance(9 * SECOND) == []
     seen = host.advance(60 * SECOND)
@@ -866,13 +951,15 @@ def test_connections_send_in_round_robin_order():
         peer.one()
         peer.inject("A", 1, 1)
         conns.append(listener.accept())
+
+    # Each has 60 packets to send, so any one could use up the budget of 32.
     for conn in conns:
         conn.snd.cc.cwnd = 60_000
         conn.send(bytes(60_000), host.now)
-    ports = [packets.decode(tx.to_bytes()).tcp.dport for tx in host.take(32)]
-    assert len(ports) == 32
-    assert {ports.count(port) for port in set(ports)} == {8}
-    assert host.tcp.next_timeout() == 0
+    packets_by_port = Counter(packets.decode(tx.to_bytes()).tcp.dport for tx in host.take(32))
+
+    assert packets_by_port == {3_000: 8, 3_001: 8, 3_002: 8, 3_003: 8}
+    assert host.tcp.next_timeout() == 0, "more packets are ready"
 
 
 def test_one_connection_may_use_the_whole_budget():
@@ -897,10 +984,29 @@ def test_writable_is_reported_once():
     assert conn.send_queue_bytes == 0
 
 
+def fill_window(peer, conn, right_edge):
+    """Send until the window stays closed. Return the next sequence number, and the window's right edge."""
+    rounding = 31  # with our window scale of 5, windows are multiples of 32
+    seq = 1
+    while right_edge - seq > rounding and seq < 2 << 20:
+        size = min(20_000, right_edge - seq)
+        peer.inject("A", seq, 1, bytes(size))
+        seq += size
+
+        for ack in peer.got():
+            advertised = ack.ack + (ack.wnd << conn.rcv.wscale)
+            assert advertised >= right_edge - rounding, "the edge never moves left"
+            right_edge = max(right_edge, advertised)
+    return seq, right_edge
+
+
 def test_windows_shrink_once_half_of_the_buffer_limit_is_used():
     limits = Limits(rcv_buffer=1 << 20, buffered_bytes=2 << 20)
     host, listener = listening(NO_TIMESTAMPS, Link(mtu=1_040), limits)
-    conns, edges = [], []
+
+    # Eight peers in turn send all that they may, and nobody reads.
+    conns = []
+    edges = []
     for i in range(8):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S", options=packets.mss(1_000) + packets.NOP + packets.wscale(7))
@@ -908,23 +1014,17 @@ def test_windows_shrink_once_half_of_the_buffer_limit_is_used():
         peer.inject("A", 1, 1)
         conn = listener.accept()
         conns.append(conn)
-        at = 1
-        while edge - at > 31 and at < 2 << 20:
-            size = min(20_000, edge - at)
-            peer.inject("A", at, 1, bytes(size))
-            at += size
-            for seen in peer.got():
-                assert seen.ack + (seen.wnd << conn.rcv.wscale) >= edge - 31
-                edge = max(edge, seen.ack + (seen.wnd << conn.rcv.wscale))
+        next_seq, edge = fill_window(peer, conn, edge)
         edges.append(edge)
+
     assert host.counters["tcp.drop.buffer_limit"] == 0, "nothing inside a window is dropped"
     assert host.tcp.buffered < 2 << 20
-    assert edges[0] > 1_000_000
+    assert edges[0] > 1_000_000, "the first gets its whole buffer"
     assert edges[-1] < 100_000
+
+    # The last peer's window grows again after the data was read.
     for conn in conns:
         read_all(conn)
     host.take()
-    peer.inject("A", at, 1, bytes(2_000))
-    assert peer.got()[-1].wnd << conns[-1].rcv.wscale > 1_000_000, (
-        "the window grows again after the data was read"
-    )
+    peer.inject("A", next_seq, 1, bytes(2_000))
+    assert peer.got()[-1].wnd << conns[-1].rcv.wscale > 1_000_000

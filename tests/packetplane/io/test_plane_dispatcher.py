@@ -51,16 +51,24 @@ def test_a_single_frame_is_checked_delivered_and_settled(rig: Rig) -> None:
 
 async def test_denied_packets_get_errors_at_a_limited_rate_and_reach_no_service(rig: Rig) -> None:
     def denied(dst: IPv4Address) -> bytes:
-        ip = PACKET[:12] + rig.paths[5].nic.ip.packed + dst.packed
-        packet = ip[:10] + checksum(ip).to_bytes(2) + ip[12:] + pack("!HHH2x", 4000, 53, 8)
-        return vnet.PLAIN + Stamp(STAMP_TAG, ONE.subnet_id, REJECT_TAG, 5).pack() + b"\x08\x00" + packet
+        """Return a frame with an empty UDP datagram to `dst`, which BPF has stamped as denied."""
+        unsummed = PACKET[:12] + rig.paths[5].nic.ip.packed + dst.packed
+        ip_header = unsummed[:10] + checksum(unsummed).to_bytes(2) + unsummed[12:]
+        udp_header = pack("!HHH2x", 4000, 53, 8)
+        ethernet = Stamp(STAMP_TAG, ONE.subnet_id, REJECT_TAG, 5).pack() + b"\x08\x00"
+        return vnet.PLAIN + ethernet + ip_header + udp_header
 
-    sent, own = [], IPv4Address("10.80.1.2")
+    sent = []
     stacks = Stacks(asyncio.get_running_loop(), Link, sent.extend, lambda *_: None, answers_everywhere=True)
     rig.stacks[1] = stack = stacks.get(1)
+
+    # The stack would serve a packet to its own address, so it must not get one.
+    own = IPv4Address("10.80.1.2")
     stack.stack.add_address(int(own))
     feed(rig.dispatcher, denied(own))
     assert not stack.stack.counters.values["ip.received"]
+
+    # Others get ICMP errors: a burst of 50, and then 100 a second.
     began = time.monotonic()
     feed(rig.dispatcher, *[denied(IPv4Address("192.0.2.1"))] * 200, budget=200)
     assert 50 <= len(sent) <= 51 + 100 * (time.monotonic() - began)
@@ -156,12 +164,14 @@ def test_frames_read_before_an_error_are_delivered(rig: Rig) -> None:
 def test_a_quick_batch_continues_with_a_new_budget(
     monkeypatch: pytest.MonkeyPatch, us_a_frame: int, taken: int
 ) -> None:
-    rig, now, left = Rig(quick_us=200), 0, [frame(ONE, 5)] * 20
+    """Each budget of 3 frames that ends within 200 µs earns another, up to four in all."""
+    rig = Rig(quick_us=200)
+    now = 0
 
     def read() -> bytes:
         nonlocal now
         now += us_a_frame
-        return left.pop()
+        return frame(ONE, 5)
 
     monkeypatch.setattr("juneau.packetplane.io.dispatcher.monotonic_us", lambda: now)
     assert rig.dispatcher.read_batch(read, 3) == taken
@@ -175,16 +185,20 @@ def test_a_gso_packet_counts_as_four_frames(rig: Rig) -> None:
 
 
 def test_a_udp_gso_packet_counts_as_its_datagrams(rig: Rig) -> None:
+    # An IP header, a UDP header and 100 bytes, which a GSO size of 1 makes into 100 datagrams.
     packet = bytes.fromhex("45000000000040004011") + bytes(10) + bytes(8) + bytes(100)
     packet = packet[:2] + len(packet).to_bytes(2, "big") + packet[4:]
     head = vnet.HEADER.pack(vnet.F_NEEDS_CSUM, vnet.GSO_UDP_L4, 0, 1, 0, 0)
+
+    # The second packet uses up the budget.
     assert feed(rig.dispatcher, *[frame(ONE, 5, head=head, packet=packet)] * 5, budget=150) == 2
     assert len(rig.stacks[1].got) == 200
 
 
 @pytest.mark.interpreted
 def test_a_batch_ends_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    rig, now = Rig(turn_us=1_000), 0
+    rig = Rig(turn_us=1_000)
+    now = 0
 
     def read() -> bytes:
         nonlocal now
@@ -192,6 +206,7 @@ def test_a_batch_ends_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
         return frame(ONE, 5)
 
     monkeypatch.setattr("juneau.packetplane.io.dispatcher.monotonic_us", lambda: now)
+    # The time is over after 20 frames, but the clock is read only after every 16.
     assert rig.dispatcher.read_batch(read, 1_000) == 32
 
 

@@ -100,18 +100,25 @@ def test_the_plan_results_in_the_desired_bindings(desired, running):
 async def test_every_service_is_bound_in_every_subnet():
     world = World(Echo(), DnsService(upstreams=()))
     await world.host.update(view(A, B))
+
     assert world.bound() == [
-        (vni, addr)
-        for vni in (100, 200)
-        for addr in ("10.80.0.2:53/tcp", "10.80.0.2:53/udp", "10.80.0.3:7/tcp", "10.80.0.3:7/udp")
+        (100, "10.80.0.2:53/tcp"),
+        (100, "10.80.0.2:53/udp"),
+        (100, "10.80.0.3:7/tcp"),
+        (100, "10.80.0.3:7/udp"),
+        (200, "10.80.0.2:53/tcp"),
+        (200, "10.80.0.2:53/udp"),
+        (200, "10.80.0.3:7/tcp"),
+        (200, "10.80.0.3:7/udp"),
     ]
     assert {(v.tenant, v.mac) for v in world.maps.vips if str(v.ip) == "10.80.0.2"} == {
         (TenantId(1, 100), addressing.service_mac("a", "a-net", 2)),
         (TenantId(2, 200), addressing.service_mac("b", "b-net", 2)),
     }
     assert world.host.status()[0] == ("dns", "a", "a-net", "10.80.0.2:53/tcp", "")
+
     await world.host.close()
-    await world.host.close()
+    await world.host.close()  # a second call does nothing
     assert world.bound() == []
 
 
@@ -120,11 +127,15 @@ async def test_a_change_of_one_subnet_does_not_affect_the_others():
     await world.host.update(view(A, B))
     transport = world.stacks[1].connect(7)
     await world.host.update(view(A, B))
+
+    # B is deleted: only its two ports and its address leave the maps.
     steps = list(world.maps.steps)
     await world.host.update(view(A))
     assert world.bound() == [(100, "10.80.0.3:7/tcp"), (100, "10.80.0.3:7/udp")]
     assert world.maps.steps[len(steps) :] == ["unbind_service", "unbind_service", "remove_vip"]
     assert transport.state == "open"
+
+    # It returns with another id.
     await world.host.update(view(A, replace(B, vni=201)))
     assert {vni for vni, _ in world.bound()} == {100, 201}
     await world.host.close()
@@ -165,12 +176,15 @@ async def test_protocol_factories_and_tls_contexts_reach_the_stack():
 
 async def test_a_failed_binding_is_reported_and_tried_again(caplog):
     world = World(Echo(), DnsService(upstreams=()))
+
+    # Each service has a TCP and a UDP port. In A, the two TCP ports fail.
     world.stacks[1].fail = {"create_server"}
     await world.host.update(view(A, B))
     assert [vni for vni, _ in world.bound()] == [100, 100, 200, 200, 200, 200]
     assert len(world.errors()) == 2
     assert "address in use" in world.errors()[0]
     assert "tried again" in caplog.text
+
     world.stacks[1].fail = set()
     await world.host.update(view(A, B))
     assert (len(world.bound()), world.errors()) == (8, [])
@@ -190,6 +204,8 @@ async def test_a_service_that_does_not_start_is_tried_again(caplog):
     await world.host.update(view(A))
     assert {addr for _, addr in world.bound()} == {"10.80.0.2:53/tcp", "10.80.0.2:53/udp"}
     assert set(world.errors()) == {"start failsonce: not yet"}
+
+    # Now both services have their two ports.
     await world.host.update(view(A))
     assert (len(world.bound()), world.errors()) == (4, [])
     await world.host.close()
@@ -223,14 +239,20 @@ def test_a_start_is_tried_again_without_a_change_whatever_the_clock_shows():
                 raise RuntimeError("not yet")
 
     async def main():
-        world, reported = World(late := Late()), []
+        late = Late()
+        world = World(late)
+        reported = []
         world.host.on_settled = lambda: reported.append(len(world.host.failed))
         await world.host.update(view(A))
+
+        # Ten seconds pass. After each, the tasks get enough loop iterations to finish.
         for _ in range(10):
             asyncio.get_running_loop().now += 1
             for _ in range(20):
                 await asyncio.sleep(0)
-        assert (late.log, len(world.bound())) == ([0, 1, 3, 7], 2)
+
+        assert late.log == [0, 1, 3, 7], "the backoff doubles from one second"
+        assert len(world.bound()) == 2
         assert reported == [1, 1, 0], "a worker tells the daemon that the failure has ended"
         await world.host.close()
 
@@ -243,11 +265,19 @@ async def test_a_service_that_is_not_ready_has_a_row_also_without_a_subnet():
         async def start(self):
             get_readiness().set_not_ready("loading")
 
+    def not_ready():
+        return {
+            (row["service"], row["subnet"]) for row in world.host.rows() if row.get("notReady") == "loading"
+        }
+
     world = World(Loading(), DnsService(upstreams=()))
-    for subnets, expected in (((), {("loading", "")}), ((A,), {("loading", "a-net")})):
-        await world.host.update(view(*subnets))
-        rows = [row for row in world.host.rows() if row.get("notReady") == "loading"]
-        assert ({(row["service"], row["subnet"]) for row in rows}, world.errors()) == (expected, [])
+    await world.host.update(view())
+    assert not_ready() == {("loading", "")}
+    assert world.errors() == []
+
+    await world.host.update(view(A))
+    assert not_ready() == {("loading", "a-net")}
+    assert world.errors() == []
     await world.host.close()
 
 
