@@ -56,7 +56,9 @@ class Cluster:
     """Three hosts that append to one list, and what the test has seen of them."""
 
     def __init__(self, net, folder, log_class):
-        self.net, self.folder, self.log_class = net, folder, log_class
+        self.net = net
+        self.folder = folder
+        self.log_class = log_class
         self.numbers = itertools.count()
         self.answers = defaultdict(set)
         """The commands for each FAIL_REASON."""
@@ -74,11 +76,13 @@ class Cluster:
         log = self.log_class(name, self.folder)
         self.lists[name] = log.items
         self.all_lists.append((name, log.items))
-        due = 0
+
+        next_write_at = 0
         try:
             while True:
-                if due <= self.net.now < FAULTS_END:
-                    item, due = f"{name}{next(self.numbers)}", self.net.now + 0.5
+                if next_write_at <= self.net.now < FAULTS_END:
+                    next_write_at = self.net.now + 0.5
+                    item = f"{name}{next(self.numbers)}"
                     log.append(item, callback=partial(self.on_answer, item))
                 log.doTick()
                 await asyncio.sleep(TICK)

@@ -58,7 +58,9 @@ class VpcObjects:
         service._juneau_constructed = {}  # it would keep the first values alive
 
         # Copies, because a mutable value must not become state that VPCs share.
-        vars(service).update(copy.deepcopy(self._assigned, {id(template): service}))
+        # Where a value refers to the template, its copy refers to the new object.
+        attributes = copy.deepcopy(self._assigned, memo={id(template): service})
+        vars(service).update(attributes)
         service.name = template.name  # a command's options may have changed these two
         service.offset = template.offset
 
@@ -128,12 +130,14 @@ def _assigned_attributes(template: VpcService) -> dict[str, object]:
     for name, value in vars(template).items():
         is_ours = name.startswith("_juneau_") or isinstance(value, ServiceContext)
         is_cached = isinstance(inspect.getattr_static(type(template), name, None), cached_property)
-        if is_ours or is_cached or (name in constructed and constructed[name] is value):
+        is_from_constructor = name in constructed and constructed[name] is value
+        if is_ours or is_cached or is_from_constructor:
             continue
 
         try:
             _check_copy(value, template)
-            assigned[name] = copy.deepcopy(value, {id(template): template})
+            # The memo keeps the template itself from being copied.
+            assigned[name] = copy.deepcopy(value, memo={id(template): template})
         except Exception as error:  # noqa: BLE001 - whatever its `__deepcopy__` raises
             log.warning(
                 "service %s: no VPC gets the instance's attribute %s, which cannot be copied: %s (pass it to"
@@ -162,6 +166,7 @@ class SharedMembers(ForWorker):
     async def run(self, started: Callable[[], None]) -> None:
         objects = self._objects
         with self.servers.entered():
+            # An object of no VPC opens the members in turn, so that each can use the earlier ones.
             owner = objects.create(None)
             async with AsyncExitStack() as opened:
                 for name, member in objects.shared_members.items():
@@ -229,7 +234,8 @@ class ObjectInVpc(Program):
         servers = self.servers
         servers.opened = lambda: servers.loop.call_later(_ENDLESS_START_S, started)
         with as_start():
-            self._service = service = self._objects.create(self._vpc)
+            service = self._objects.create(self._vpc)
+            self._service = service
             await service.start()
 
         servers.handler_context = copy_context()
@@ -240,6 +246,7 @@ class ObjectInVpc(Program):
         if not servers.is_closed and self._objects.refresh(service):
             self._objects.running[self._vpc.name] = service
 
+        # It has started once a port is open: a declared one now, or else the first server of `serve`.
         servers.opened = started
         await asyncio.gather(*map(servers.add, service.listeners()))
         if servers.listeners:

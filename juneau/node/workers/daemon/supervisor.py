@@ -74,6 +74,7 @@ class Workers:
             plane, registry, view, self._claim, identities.by_ifindex, [], asyncio.Lock()
         )
         identities.on_change = self._identify
+
         self._workers: list[Worker] = []
         self.built_in: BuiltInWorker | None = None
         """The worker of the built-in services, or None if they run in the daemon's own process."""
@@ -83,6 +84,7 @@ class Workers:
         """The name of the package that owns each service, by service name. It is "" for a service that runs
         in the daemon's own process.
         """
+
         self.rules: Rules | None = None
         """The nftables rules that block workers' access to the node, or None if they have not been written.
         """
@@ -119,12 +121,15 @@ class Workers:
         self._named_dns = settings.cluster_dns
         for problem in settings.options.problems(packages):
             log.error("%s", problem)
+
         package = settings.built_in
         if package is not None:
             self._owners |= dict.fromkeys(package.names, package.name)
             config = self._config(package, Shard(), (), settings)
             self.built_in = BuiltInWorker(config, self._context, settings)
             self._add(self.built_in, earlier)
+
+        # The rules come first, because a worker gets a network only if they exist.
         if packages:
             try:
                 await self.write_rules()
@@ -134,13 +139,23 @@ class Workers:
             for shard in settings.options.shards_of(package):
                 config = self._config(package, shard, packages, settings)
                 self._add(Worker(config, self._context, settings.kill_after_s), earlier)
+
         if self._workers:
             self._plane.handover.on_drained = self._wake_clients
             self._activation = asyncio.create_task(self._activate(is_takeover), name="activate the services")
 
     def _add(self, worker: Worker, earlier: Workers | None) -> None:
-        same = (each for each in (earlier._workers if earlier else ()) if each.name == worker.name)
-        worker.start(next((each.pass_on() for each in same), None))
+        """Start a worker. It continues with the process of the `earlier` worker of its name, if
+        there is one.
+        """
+        running = None
+        if earlier is not None:
+            for predecessor in earlier._workers:
+                if predecessor.name == worker.name:
+                    running = predecessor.pass_on()
+                    break
+
+        worker.start(running)
         self._workers.append(worker)
 
     async def write_rules(self) -> None:
@@ -188,11 +203,12 @@ class Workers:
 
         `packages` has all packages that have workers of their own.
         """
-        directories = {each.directory for each in package.references if each.directory}
+        directories = {reference.directory for reference in package.references if reference.directory}
         options = settings.options
         name = normalized(package.name)
         state = options.state_of(package, packages)
         memory_bytes = options.memory[name] << 20 if name in options.memory else settings.memory_bytes
+
         sandbox = Sandbox(
             egress_rules.FIRST_UID,
             settings.place,
@@ -208,6 +224,7 @@ class Workers:
             netns=settings.netns if packages else None,  # built-in services use the machine's servers
             cluster_dns=settings.cluster_dns,
         )
+
         link_local = tuple(settings.options.addresses.items())
         config = WorkerConfig(
             package, sandbox, self._plane.settings, {}, (), settings.reload, shard, link_local
@@ -219,8 +236,9 @@ class Workers:
             problem = await self._verify()
             if problem:
                 raise TakeoverError(f"take over the node: {problem} (the running daemon goes on)")
+
         await self._synced.wait()
-        serving = (each.take_over() if is_takeover else each.serve() for each in self._workers)
+        serving = (worker.take_over() if is_takeover else worker.serve() for worker in self._workers)
         await first_of(asyncio.gather(*serving), self._log_awaited())
         self._plane.handover.drop_inherited()
 
@@ -238,17 +256,23 @@ class Workers:
                     return problem
         except TimeoutError:
             return f"the built-in services have not started within {_VERIFY_S:g} s"
-        others = [each for each in self._workers if each is not self.built_in]
-        await asyncio.gather(*(first_of(each.verify(), sleep_for(each.pid, _WORKERS_S)) for each in others))
-        return "; ".join(filter(None, (each.regression for each in others)))
+
+        # A third-party worker gets a short time to fail. One that is merely slow does not stop the takeover.
+        third_party = self.third_party
+        checks = [first_of(worker.verify(), sleep_for(worker.pid, _WORKERS_S)) for worker in third_party]
+        await asyncio.gather(*checks)
+
+        regressions = [worker.regression for worker in third_party]
+        return "; ".join(filter(None, regressions))
 
     async def _log_awaited(self) -> None:
         delay = _WORKERS_S
         while True:
             await asyncio.sleep(delay)
             delay = RESTARTS.after(delay)
-            for worker in (each for each in self._workers if not each.serving):
-                log.info("the node is not ready: %s", worker.why_not_serving)
+            for worker in self._workers:
+                if not worker.serving:
+                    log.info("the node is not ready: %s", worker.why_not_serving)
 
     async def wait_serving(self) -> None:
         """Wait until each process has its addresses, or has failed once. Raises TakeoverError if a check
@@ -268,13 +292,16 @@ class Workers:
         It may not have a name that has another owner. A third-party package that declares names may have only
         those.
         """
-        for name in [name for name, owner in self._owners.items() if owner == package.name]:
+        earlier_names = [name for name, owner in self._owners.items() if owner == package.name]
+        for name in earlier_names:
             del self._owners[name]
+
         wanted = frozenset(names)
         granted = set(wanted)
         if package.name != BUILT_IN and package.names:
             granted.intersection_update(package.names)
         granted -= self._owners.keys()
+
         if wanted - granted:
             refused = ", ".join(sorted(wanted - granted))
             log.error("worker %s may not have services with these names: %.500s", package.name, refused)
@@ -295,6 +322,7 @@ class Workers:
             self._activation.cancel()
         await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
         await asyncio.gather(*self._dns_updates)  # or they would write the rules after their removal
+
         rules = self.rules
         self.rules = None
         self._workers = []
@@ -368,7 +396,9 @@ class Workers:
         if self.built_in is not None:  # the process of an earlier daemon has no socket for the Pod
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.built_in.wait_started(), _FIRST_START_S)
-        await asyncio.gather(*(each.wait_applied(vpc_id) for each in self._workers if each.shard.has(vpc_id)))
+
+        workers_of_vpc = [worker for worker in self._workers if worker.shard.has(vpc_id)]
+        await asyncio.gather(*(worker.wait_applied(vpc_id) for worker in workers_of_vpc))
 
     def path_removed(self, ifindex: int) -> None:
         for worker in self._workers:
@@ -410,11 +440,11 @@ class Workers:
 
     @property
     def third_party(self) -> list[Worker]:
-        return [each for each in self._workers if each is not self.built_in]
+        return [worker for worker in self._workers if worker is not self.built_in]
 
     async def states(self) -> list[WorkerState]:
         """Return the state of each worker of third-party services."""
-        return await asyncio.gather(*(each.state() for each in self.third_party))
+        return await asyncio.gather(*(worker.state() for worker in self.third_party))
 
     async def _ask(self, what: str, instead: Callable[[Worker, NoAnswer], list[Any]]) -> list[Any]:
         async def rows(worker: Worker) -> list[Any]:
@@ -423,7 +453,8 @@ class Workers:
             except NoAnswer as error:
                 return instead(worker, error)
 
-        return [row for found in await asyncio.gather(*map(rows, self._workers)) for row in found]
+        responses = await asyncio.gather(*(rows(worker) for worker in self._workers))
+        return [row for response in responses for row in response]
 
     async def counters(self) -> Counters:
         """Return the counters of all workers, also of processes that have exited."""
@@ -440,13 +471,15 @@ class Workers:
         name.
         """
         return {
-            each.name: each.counters for each in self._workers if each is not self.built_in or each.counters
+            worker.name: worker.counters
+            for worker in self._workers
+            if worker is not self.built_in or worker.counters
         }
 
     def rows(self) -> list[dict[str, Any]]:
         """Return a row of `juneau lab status` for each worker of third-party services."""
         return [
-            {"name": each.name, "pid": each.pid, "problem": each.problem, "events": each.counters}
-            for each in self._workers
-            if each is not self.built_in
+            {"name": worker.name, "pid": worker.pid, "problem": worker.problem, "events": worker.counters}
+            for worker in self._workers
+            if worker is not self.built_in
         ]

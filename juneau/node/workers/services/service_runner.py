@@ -102,14 +102,17 @@ class ServiceRunner:
         loop = asyncio.get_running_loop()
         settings = config.settings
         tap = ReceivedTap(config.tap_fds)
+
         self._channel = channel
         self._counters: Counter[str] = Counts()
         self._missed: Counter[int] = Counter()
         """Packets that were left out of the captures and not reported yet, by ifindex."""
-        self._count = 0
+        self._changes_applied = 0
         self._names = [service.name for service in services]
         self._answering: set[asyncio.Task[None]] = set()
         self._collector = MetricsCollector(Quota().share(config.shard.of))
+
+        # Packets out
         self._sender = self._new_sender(config)
         self.stacks = Stacks(
             loop,
@@ -118,6 +121,8 @@ class ServiceRunner:
             lambda vpc_id, ip: None,
             answers_everywhere=config.profile.reads_default_tap,
         )
+
+        # The services, and their view of the cluster
         self._maps = _RemoteMaps(self._tell)
         self.registry = self._new_registry(config)
         shard = Shard() if why_one_worker(services) else config.shard
@@ -131,6 +136,8 @@ class ServiceRunner:
         self.host.on_settled = self._report
         self.host._sweeper.collect_garbage = gc.collect
         self.replica = ViewReplica(self.host, self.stacks, self._followed)
+
+        # Packets in
         self._dispatcher = Dispatcher(
             self.stacks.find,
             self._counters,
@@ -139,6 +146,7 @@ class ServiceRunner:
             turn_us=settings.turn_us,
         )
         self._reader = WorkerTapReader(tap, self._dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
+
         self.attach(channel)
 
     def _new_sender(self, config: WorkerConfig) -> Sender:
@@ -160,11 +168,12 @@ class ServiceRunner:
         addresses and ports that they have bound.
         """
         self._channel = channel
-        self._count = 0
+        self._changes_applied = 0
         self._reported_starts: dict[tuple[int, int], NotRunning] = {}
         self.replica.restart_count()
         for task in self._answering:
             task.cancel()
+
         self._tell(("services", self._names))
         vips, ports = self.registry.bound()
         for vip in vips:
@@ -182,13 +191,13 @@ class ServiceRunner:
         return False
 
     def _followed(self, count: int) -> None:
-        self._count = count
+        self._changes_applied = count
         self._report()
 
     def _report(self) -> None:
         """Report to the daemon how many changes the services have applied, and which are not running."""
         self._report_starts()  # first, or the daemon could take the process for ready
-        self._tell(("followed", self._count))
+        self._tell(("followed", self._changes_applied))
 
     def _report_starts(self) -> None:
         """Report in which VPCs a service has begun to start, has failed, or runs by now.
@@ -277,6 +286,7 @@ class ServiceRunner:
             self._counters["capture.lost"] += 1
             self._missed[ifindex] += 1
             return
+
         self._tell_missed()
         packed = messages.packed_packet(
             b"".join(pieces), ifindex, now, reason or "", is_outgoing=direction == "out"
@@ -296,21 +306,25 @@ class ServiceRunner:
         """Run the handler for the daemon's request `what`, and send its rows under the request's id `number`.
         They go in chunks, so that neither process is busy for long.
         """
-        piece: list[object] = []
-        size = 0
-        found = self._answers()[what](*arguments)
-        async for row in found if isinstance(found, AsyncIterator) else paced(found):
-            length = len(json.dumps(row))
-            if length > _ANSWER_BYTES:
+        rows = self._answers()[what](*arguments)
+        if not isinstance(rows, AsyncIterator):
+            rows = paced(rows)
+
+        chunk: list[object] = []
+        chunk_bytes = 0
+        async for row in rows:
+            row_bytes = len(json.dumps(row))
+            if row_bytes > _ANSWER_BYTES:
                 continue  # the daemon would refuse it
-            if size + length > _ANSWER_BYTES:
-                self._tell(("answer", number, piece))
-                piece = []
-                size = 0
-            piece.append(row)
-            size += length
-        self._tell(("answer", number, piece))
-        self._tell(("answer", number, None))
+            if chunk_bytes + row_bytes > _ANSWER_BYTES:
+                self._tell(("answer", number, chunk))
+                chunk = []
+                chunk_bytes = 0
+            chunk.append(row)
+            chunk_bytes += row_bytes
+
+        self._tell(("answer", number, chunk))
+        self._tell(("answer", number, None))  # the end of the response
 
     def _answers(self) -> Mapping[str, Callable[..., Any]]:
         node: Any = self

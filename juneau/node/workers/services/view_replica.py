@@ -27,6 +27,7 @@ class ViewReplica:
         self._host = host
         self._stacks = stacks
         self._followed = followed
+
         self._changes: asyncio.Queue[Change] = asyncio.Queue()
         self._uses = change_impact.UsedVpcs(self.view)
         self._new: ClusterView | None = None
@@ -37,6 +38,7 @@ class ViewReplica:
         the names of those Subnets' VPCs, or empty after a change of the tenancy settings. The entries take
         turns.
         """
+
         self.on_subnets: Callable[[Collection[str] | None], None] = lambda subnets: None
         """A callback that gets the Subnets whose services are about to be updated, or None for all."""
         self.on_view: Callable[[ClusterView], None] = lambda view: None
@@ -59,10 +61,13 @@ class ViewReplica:
         Small changes alternate with the steps of large ones, so that no tenant waits for another's change.
         """
         while True:
+            # Wait for a change only if there is nothing else to do.
             if not self._backlog or not self._changes.empty():
                 change = await self._changes.get()
                 self._count += 1
                 await self._apply(change)
+
+            # One step of the oldest large change. Its rest goes to the end of the line.
             if self._backlog:
                 vpcs = next(iter(self._backlog))
                 subnets = self._backlog.pop(vpcs)
@@ -70,12 +75,14 @@ class ViewReplica:
                 if rest:
                     self._backlog[vpcs] = rest
                 await self._update_services(subnets[:SUBNETS_AT_ONCE])
+
             if self._changes.empty() and not self._backlog:
                 self._followed(self._count)
             await checkpoint()
 
     async def _apply(self, change: Change) -> None:
         match change:
+            # A whole view comes in three parts: its fields, its objects in chunks, and "synced".
             case "view", fields:
                 self._new = ClusterView(**fields, synced=False)
             case "items", items:
@@ -84,19 +91,13 @@ class ViewReplica:
                     self._new.put(item)
             case "synced", _:
                 assert self._new is not None
-                new = self._new
-                for deleted in self.view.deleted_in(new):  # the new view may reuse their names and ids
-                    await self._apply(("remove", deleted))
-                new.synced = True
-                self.view = new
+                await self._replace_view(self._new)
                 self._new = None
-                self.on_view(new)
-                self._uses = change_impact.UsedVpcs(self.view)
-                await self._update_services(None)
-                self._stacks.keep(self.view.vpc_by_id.keys())
+
             case "put", item:
                 old = self.view.put(item)
-                await self._update([item] if old is None or old == item else [old, item], is_new=old != item)
+                versions = [item] if old is None or old == item else [old, item]
+                await self._update(versions, is_new=old != item)
             case "remove", item:
                 old = self.view.remove(item)
                 await self._update([old] if old is not None else [])
@@ -108,19 +109,39 @@ class ViewReplica:
                 self._host.view_changed(set(self.view.vpcs.values()))
                 self._backlog[frozenset()] = sorted(self._host.subnets)
 
+    async def _replace_view(self, new: ClusterView) -> None:
+        # Deleted objects end first, because the new view may reuse their names and ids.
+        for deleted in self.view.deleted_in(new):
+            await self._apply(("remove", deleted))
+
+        new.synced = True
+        self.view = new
+        self.on_view(new)
+        self._uses = change_impact.UsedVpcs(new)
+        await self._update_services(None)
+        self._stacks.keep(new.vpc_by_id.keys())
+
     async def _update(self, versions: list[Item], *, is_new: bool = True) -> None:
+        """Update the services after a change. `versions` has the object before and after it, where those
+        exist.
+        """
         self.on_view(self.view)
         if is_new:
             vpcs = change_impact.vpcs(self.view, versions)
             if vpcs:
                 self._host.view_changed(vpcs)
+
         subnets = change_impact.subnets(self.view, versions, self._uses.update(versions))
         known = self.view.subnets
-        vpcs_now = frozenset(known[name].vpc for name in subnets if name in known)
-        if len(subnets) > SUBNETS_AT_ONCE and vpcs_now <= self.view.vpcs.keys():
-            self._backlog[vpcs_now] = list(dict.fromkeys((*self._backlog.get(vpcs_now, ()), *subnets)))
+        vpc_names = frozenset(known[name].vpc for name in subnets if name in known)
+
+        # A large change is applied in steps, but not for a deleted VPC, whose stack is closed below.
+        if len(subnets) > SUBNETS_AT_ONCE and vpc_names <= self.view.vpcs.keys():
+            waiting = self._backlog.get(vpc_names, [])
+            self._backlog[vpc_names] = list(dict.fromkeys([*waiting, *subnets]))  # each Subnet once
         elif subnets:
             await self._update_services(subnets)
+
         if any(isinstance(item, Vpc) for item in versions):
             self._stacks.keep(self.view.vpc_by_id.keys())
 
