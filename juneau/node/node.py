@@ -29,6 +29,7 @@ from juneau.node.base import python_gc_tuning
 from juneau.node.features.base import Feature
 from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.linux import host_link
+from juneau.node.linux.drift_watch import DriftWatch
 from juneau.node.linux.host_link import HostLink
 from juneau.node.linux.host_network import FIREWALL, HostNetwork, Repair
 from juneau.node.linux.netns import run_inside
@@ -104,6 +105,8 @@ class Node:
         self._uses = change_impact.UsedVpcs(self.view)
 
         self._host_network = HostNetwork(plane, host, host_netns)
+        self._host_namespaces = {host_netns} if host else set()
+        self._drift = DriftWatch()
         self.problems = self._host_network.problems
         """The current failures to write the host's rules and routes, by readiness check. `restore` retries.
         """
@@ -274,9 +277,21 @@ class Node:
 
     async def _missing(self) -> list[Repair]:
         """Return a repair for each of our rules, routes and tables that the kernel lacks."""
-        repairs = await self._host_network.missing()
+        repairs = await self._missing_routes_and_rules()
+        for feature in self.features:
+            repairs += await feature.missing()
+        return repairs
 
+    async def _missing_routes_and_rules(self) -> list[Repair]:
+        # Reading them is expensive, so it waits until there is a reason.
         rules = self.workers.rules
+        namespaces = self._host_namespaces if rules is None else {*self._host_namespaces, self.workers.netns}
+        now = self._loop.time()
+        has_failed_writes = bool(self.problems or self.workers.problems)
+        if not has_failed_writes and not self._drift.is_check_due(namespaces, now):
+            return []
+
+        repairs = await self._host_network.missing()
         if rules is not None:
             with host_link.failing("check the rules for workers"):
                 are_intact = not self.workers.problems and await asyncio.to_thread(self.workers.has_rules)
@@ -284,8 +299,8 @@ class Node:
                 what = f"rules of the nftables table {rules.table}"
                 repairs.insert(0, Repair(what, self.workers.write_rules))
 
-        for feature in self.features:
-            repairs += await feature.missing()
+        if not repairs:
+            self._drift.record_intact(now)
         return repairs
 
     def _is_current(self, item: Named) -> bool:
@@ -398,6 +413,7 @@ class Node:
         await attempt("unbind the remaining listeners", self.registry.close())
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()
+        self._drift.close()
         await attempt("close the packet plane", self._close_plane(keep_kernel_state))
 
     async def _close_plane(self, keep_kernel_state: bool) -> None:

@@ -90,7 +90,7 @@ class Workers:
         """
         self.problems = Problems()
         self._obstacle = ""
-        self._netns: Path | None = None
+        self.netns: Path | None = None
         self._cluster_ips: IPv4Network | None = None
         self._named_dns: IPv4Address | None = None
         self._dns_addresses: set[IPv4Address] | None = None
@@ -116,7 +116,7 @@ class Workers:
 
         `cluster_ips` is a lab's Service CIDR, which workers may reach. It is used only with `settings.netns`.
         """
-        self._netns = settings.netns
+        self.netns = settings.netns
         self._cluster_ips = cluster_ips if settings.netns else None
         self._named_dns = settings.cluster_dns
         for problem in settings.options.problems(packages):
@@ -166,7 +166,7 @@ class Workers:
                 plane.tap_name, plane.tunnel_port, self._cluster_ips, self._dns_addresses
             )
             with self.problems.recording("workers"):
-                await in_thread(lambda: run_inside(self._netns, rules.write))
+                await in_thread(lambda: run_inside(self.netns, rules.write))
             self.rules = rules
 
     async def _allow_cluster_dns(self) -> None:
@@ -190,7 +190,7 @@ class Workers:
         """Return whether the kernel still has the workers' egress rules, or True if none were written. It
         blocks.
         """
-        return self.rules is None or run_inside(self._netns, self.rules.are_there)
+        return self.rules is None or run_inside(self.netns, self.rules.are_there)
 
     def _config(
         self,
@@ -328,7 +328,7 @@ class Workers:
         self._workers = []
         if rules is not None and not keep_rules:
             name = self._plane.settings.tap_name
-            remove = partial(run_inside, self._netns, partial(egress_rules.unprotect, name))
+            remove = partial(run_inside, self.netns, partial(egress_rules.unprotect, name))
             await attempt("remove the rules for workers", in_thread(remove))
 
     @property
