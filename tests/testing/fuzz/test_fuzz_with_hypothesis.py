@@ -436,10 +436,11 @@ def block(network):
     ],
     ids=["0.4.0", "0.5.0"],
 )
-def test_an_example_that_a_release_has_stored_is_tried(key):
+def test_an_example_that_a_release_has_stored_is_tried(key, monkeypatch):
     """The keys are those that the releases use for this server and session."""
+    monkeypatch.setitem(sys.modules, "fuzzed_servers", servers)  # a key includes the server's name
     database = InMemoryExampleDatabase()
     database.save(bytes.fromhex(key), bytes.fromhex("41000041004104"))
     reuse = settings(database=database, phases=[Phase.reuse], derandomize=False)
-    report = fuzz("tests.testing.fuzz.fuzzed_servers:upper", session=b"a\n", settings=reuse, budget_s=0.5)
+    report = fuzz("fuzzed_servers:upper", session=b"a\n", settings=reuse, budget_s=0.5)
     assert "drawn by Hypothesis" in report.tried
