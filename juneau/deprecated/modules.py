@@ -1,4 +1,8 @@
-"""Modules that have moved stay importable under their old names."""
+"""Modules that have moved stay importable under their old names.
+
+Add a module only if it is public, which `python -m scripts.promises` reports. The private modules in the
+table stay, because releases have offered their old names; if one moves again, correct its row.
+"""
 
 from __future__ import annotations
 

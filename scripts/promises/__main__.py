@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Iterator
@@ -12,7 +11,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from scripts.promises import ROOT, Entries, commands, lab, python_api, schemas, source_names
+from scripts.promises import ROOT, commands, lab, python_api, releases, schemas, source_names
 
 RELEASES: Final = ROOT / "tests/promises/releases"
 EXCEPTIONS: Final = "exceptions.txt"
@@ -23,37 +22,29 @@ def record(release: str) -> None:
     shown = lab.observe()
     lists = {name: observe() for name, observe in _DESCRIBED.items()} | shown
     lists |= {"python": python_api.observe(), "names": source_names.observe(shown)}
-    (RELEASES / release).mkdir(parents=True, exist_ok=True)
-    for name, entries in lists.items():
-        lines = [f"{json.dumps(key)}: {json.dumps(entries[key], sort_keys=True)}" for key in sorted(entries)]
-        if lines:
-            (RELEASES / release / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    releases.append(RELEASES, release, lists)
 
 
 def check(*, with_lab: bool) -> list[str]:
     """Return a line for each broken promise, and for each exception that is not needed."""
-    releases = sorted(folder for folder in RELEASES.iterdir() if folder.is_dir())
+    promised = releases.read(RELEASES)
     with ThreadPoolExecutor() as pool:
         shown = pool.submit(lab.observe if with_lab else dict)
         today = {name: observe() for name, observe in _DESCRIBED.items()}
-        found = {release: list(_in_source(release)) for release in releases}
+        breaks_by_release = {release: list(_in_source(lists)) for release, lists in promised.items()}
         today |= shown.result()
+
     lines: list[str] = []
-    for release, breaks in found.items():
+    for release, breaks in breaks_by_release.items():
         for name, entries in today.items():
-            breaks += [f"{name}: {each}" for each in schemas.breaks(_stored(release, name), entries)]
-        lines += _without_exceptions(release, breaks, checked={"python", "names", *today})
+            breaks += [f"{name}: {each}" for each in schemas.breaks(promised[release].get(name, {}), entries)]
+        lines += _without_exceptions(RELEASES / release, breaks, checked={"python", "names", *today})
     return lines
 
 
-def _stored(release: Path, name: str) -> Entries:
-    path = release / f"{name}.json"
-    return json.loads(path.read_text()) if path.exists() else {}
-
-
-def _in_source(release: Path) -> Iterator[str]:
-    yield from (f"python: {each}" for each in python_api.breaks(_stored(release, "python")))
-    yield from (f"names: {each}" for each in source_names.breaks(_stored(release, "names")))
+def _in_source(lists: releases.Lists) -> Iterator[str]:
+    yield from (f"python: {each}" for each in python_api.breaks(lists["python"]))
+    yield from (f"names: {each}" for each in source_names.breaks(lists["names"]))
 
 
 def _without_exceptions(release: Path, breaks: list[str], checked: set[str]) -> Iterator[str]:
@@ -78,8 +69,6 @@ def main() -> int:
     if obstacle and (arguments.record or (os.environ.get("JUNEAU_REQUIRE_ALL") and not arguments.no_lab)):
         sys.exit(f"promises: cannot start a lab: {obstacle}")
     if arguments.record:
-        if any((RELEASES / arguments.record).glob("*.json")):
-            sys.exit(f"promises: {arguments.record} is recorded already; the lists of a release never change")
         record(arguments.record)
         return 0
     if obstacle:
@@ -94,5 +83,5 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except lab.LabFailed as error:
+    except (lab.LabFailed, releases.RecordError) as error:
         sys.exit(f"promises: {error}")

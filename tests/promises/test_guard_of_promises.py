@@ -26,6 +26,12 @@ class Copy:
         [file] = [each for each in self.path.glob(name) if old in each.read_text()]
         file.write_text(file.read_text().replace(old, new))
 
+    def move_module(self, old, new):
+        (self.path / f"{old.replace('.', '/')}.py").rename(self.path / f"{new.replace('.', '/')}.py")
+        for file in self.path.glob("juneau/**/*.py"):
+            if old in (text := file.read_text()):
+                file.write_text(text.replace(old, new))
+
     def guard(self, *options):
         """Return the exit status and what is broken of RELEASE."""
         command = [sys.executable, "-m", "scripts.promises", *options]
@@ -53,6 +59,8 @@ def test_it_fails_for_each_break_and_for_no_addition(copy):
     copy.change("juneau/control/webhooks/*.py", 'web.post("/validate"', 'web.post("/check"')
     copy.change("juneau/model/policy.py", "def is_shared(annotation: str", "def is_shared(annotation, a=1")
     copy.change("deploy/chart/definitions/vpcs.yaml", "maxProperties: 64", "maxProperties: 65")
+    # This module is private, although `juneau.services` exports its classes. So it needs no alias.
+    copy.move_module("juneau.services.limits", "juneau.services.quotas")
     with (copy.path / RELEASES / RELEASE / "exceptions.txt").open("a") as exceptions:
         exceptions.write("chart: values.old: removed\n")
     assert copy.guard("--no-lab") == (
