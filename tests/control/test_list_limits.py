@@ -13,17 +13,14 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import USER_KINDS, EndpointSlice, Resource, Service, Vpc
 from juneau.control.store.interface import Refused
 from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit
-from juneau.services.dns.settings import DnsSettings
-from juneau.services.ntp.settings import NtpSettings
-from juneau.services.proxy.settings import ProxySettings
-from juneau.services.syslog.settings import SyslogSettings
+from juneau.services.load import own_services
 from tests import large_objects
 from tests.control.cluster import Cluster
 from tests.control.long_lists import NAMESPACE, having, resource, with_list
 from tests.large_objects import Document, Place, ours
 from tests.manifest_text import subnet, vpc
 
-SETTINGS = {"dns": DnsSettings, "ntp": NtpSettings, "proxy": ProxySettings, "syslog": SyslogSettings}
+SETTINGS = {service.name: service.settings_class for service in own_services()}
 
 _CONTAINER = (
     "command",

@@ -6,6 +6,7 @@ import re
 from functools import cache
 
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain
+from juneau.services.load import own_services
 from tests.doc_blocks import ROOT, anchors
 
 PAGES = [ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md", "bench/README.md")]
@@ -44,7 +45,8 @@ def test_variables_exist():
 
 
 def test_counters_exist():
-    counters = named(r"`((?:bpf|rx|tx|tap|flows|maps|ip|dns|ntp|syslog|proxy)\.(?!py`)[a-z_.]+)`")
+    services = "|".join(service.name for service in own_services())
+    counters = named(rf"`((?:bpf|rx|tx|tap|flows|maps|ip|{services})\.(?!py`|juneau\b)[a-z_.]+)`")
     assert {each for each in counters if not explain(each[1], {**PLANE, **STACK, **SERVICE})} == set()
 
 
