@@ -75,7 +75,7 @@ class ControlPlane:
         self.etcd_port, self._peer, self.port = free_port(), free_port(), free_port()
         self.admin = self.kubeconfig("admin", organization="system:masters")
 
-    def start(self) -> None:
+    def start(self, *, with_controllers: bool = True) -> None:
         (self.folder / "ca.crt").write_bytes(self._authority.certificate)
         names = {
             self._address,
@@ -91,6 +91,11 @@ class ControlPlane:
         self._start_etcd()
         self.start_api_server()
         self.wait_ready()
+        if with_controllers:
+            self.start_controller_manager()
+
+    def start_controller_manager(self) -> None:
+        """Its garbage collector knows today's kinds at once, and looks for new ones only every 30 s."""
         kubeconfig = self.kubeconfig("system:kube-controller-manager")
         self.run(
             "kube-controller-manager",

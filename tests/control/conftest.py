@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from juneau.control.ipam_audit import audit
+from tests.control import api_sample
 from tests.control.cluster import Cluster
 from tests.ports import reserved_port
 
@@ -36,15 +36,12 @@ async def cluster(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixtu
         await _check(running, caplog)
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m api` removes the cases of the embedded store
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """For `make e2e-api-sample`: of each file, take the first test, the ninth, and so on."""
     if not os.environ.get("JUNEAU_API_SAMPLE"):
         return
-    cases = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("api"):
-            cases[item.path].append(item)
-    left_out = {item for each in cases.values() for number, item in enumerate(each) if number % 8}
+
+    left_out = api_sample.left_out(items)
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
 
@@ -69,7 +66,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
 
     plane = ControlPlane(tmp_path_factory.mktemp("plane"), Path(os.environ["KUBEBUILDER_ASSETS"]))
     try:
-        plane.start()
+        plane.start(with_controllers=False)
         with reserved_port() as port:  # between two tests, no webhook listens
             yield Installed(plane, port)
     finally:

@@ -15,6 +15,7 @@ DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 
 class Installed:
     def __init__(self, plane: ControlPlane, webhook_port: int) -> None:
+        """`plane` runs without its controller manager so far."""
         self.plane, self.webhook_port = plane, webhook_port
         self.folder = plane.folder / "juneau"
         """Has `deploy/`, with the webhooks at a URL: without nodes, no Service can be reached."""
@@ -30,6 +31,7 @@ class Installed:
             daemons.write_text(re.sub("nodeSelector: .*", "nodeSelector: {none: x}", daemons.read_text()))
         plane.kubectl("apply", "--server-side", "-k", str(self.folder / "deploy"))
         plane.kubectl("wait", "--for=condition=Established", "crd", "--all", "--timeout=100s")
+        plane.start_controller_manager()  # after the CRDs, or the first tests would wait for its discovery
         self.log_in()
         wait_until(self._follows_policies)
 

@@ -39,6 +39,7 @@ from tests.waiting import until
 _TIMEOUT_S: Final = 180.0
 _PAUSE_S: Final = 0.05
 _DRY: Final = {"dryRun": "All"}
+_CLEANED_KINDS: Final = [kind for kind in ALL if kind is not Namespace]
 _SERVER: Final = Key("Service", "kubernetes", "default")
 """The API server makes it."""
 
@@ -78,6 +79,7 @@ class KubernetesCluster(Cluster):
         rotation = CertificateRotation(connection, "juneau-system", ["127.0.0.1"])
         await rotation.start()
         informer = Informer(store, KINDS, lambda old, new: None)
+        self._webhook_informer = informer
         running = asyncio.create_task(informer.run())
         self._open.callback(running.cancel)
         address = "127.0.0.1", self._installed.webhook_port
@@ -86,7 +88,7 @@ class KubernetesCluster(Cluster):
         )
         await informer.wait_synced()
         await until(self._is_asked)
-        await self._clean()
+        await self.clean()
         return self
 
     async def _is_asked(self) -> bool:
@@ -97,7 +99,7 @@ class KubernetesCluster(Cluster):
         return False
 
     async def __aexit__(self, *_: object) -> None:
-        await self._clean()
+        await self.clean()
         await self._open.aclose()
         await asyncio.sleep(0.1)  # aiohttp does not wait until TLS connections have closed
 
@@ -119,8 +121,10 @@ class KubernetesCluster(Cluster):
         end, pause = asyncio.get_running_loop().time() + _TIMEOUT_S, _PAUSE_S
         leaving: set[tuple[Key, str]] = set()
         while True:
+            # Listing all kinds is costly, and proves nothing while the controllers are still working.
+            await until(lambda: self.manager.is_idle, _TIMEOUT_S)
+
             before, known = leaving, self._known()
-            was_idle = self.manager.is_idle
             listings = await asyncio.gather(*(self.store.list(kind) for kind in ALL))
             found = [resource for listing in listings for resource in listing.items]
             differ = {_version(r) for r in found if not isinstance(r, NetworkPolicy)} ^ self._known()
@@ -128,7 +132,7 @@ class KubernetesCluster(Cluster):
             # An object keeps its version when it loses its last finalizer, so it may be gone since the list.
             leaving = {_version(resource) for resource in found if resource.is_deleted}
             # If the controllers did something since, the list may be older than that.
-            is_idle = was_idle and self.manager.is_idle and known == self._known()
+            is_idle = self.manager.is_idle and known == self._known()
             if not differ and not garbage and is_idle and leaving <= before:
                 break
             state = f"idle {is_idle}, not seen {differ}, garbage {garbage}"
@@ -143,7 +147,7 @@ class KubernetesCluster(Cluster):
         """What the controllers know."""
         return {_version(found) for kind in ALL for found in self.manager.informer.objects.all(kind)}
 
-    async def _clean(self) -> None:
+    async def clean(self) -> None:
         """Remove everything that tests have made."""
         self.admits, self.forbidden = False, None
         while found := await self._left():
@@ -160,7 +164,14 @@ class KubernetesCluster(Cluster):
                         nothing: dict[str, Any] = {"metadata": {"finalizers": None}}
                         await self._connection.request("PATCH", path, nothing, content_type=MERGE)
         await self._unlabel_namespaces()
+
+        # The webhooks must not judge the next change by objects that are gone.
+        await until(lambda: not self._left_in_webhooks())
         self.admits = True
+
+    def _left_in_webhooks(self) -> list[Resource]:
+        cached = self._webhook_informer.objects
+        return _made_by_tests(resource for kind in _CLEANED_KINDS for resource in cached.all(kind))
 
     async def _unlabel_namespaces(self) -> None:
         """They stay, but must not put the objects of a later test into a Subnet."""
@@ -173,9 +184,16 @@ class KubernetesCluster(Cluster):
                     await self._connection.request("PATCH", path, without, content_type=MERGE)
 
     async def _left(self) -> list[Resource]:
-        listings = await asyncio.gather(*(self.store.list(kind) for kind in ALL if kind is not Namespace))
-        found = [resource for listing in listings for resource in listing.items]
-        return [r for r in found if r.key != _SERVER and r.namespace != "juneau-system"]
+        listings = await asyncio.gather(*(self.store.list(kind) for kind in _CLEANED_KINDS))
+        return _made_by_tests(resource for listing in listings for resource in listing.items)
+
+
+def _made_by_tests(resources: Iterable[Resource]) -> list[Resource]:
+    return [
+        resource
+        for resource in resources
+        if resource.key != _SERVER and resource.namespace != "juneau-system"
+    ]
 
 
 def _version(resource: Resource) -> tuple[Key, str]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 
 import pytest
+import pytest_asyncio
 
 from juneau.control.api.resources import creation_order
 from tests.control.admission_cases import CASES
@@ -15,19 +17,28 @@ from tests.control.installed import Installed
 from tests.control.kubernetes_cluster import KubernetesCluster, complete
 from tests.manifest_text import vpc
 
-pytestmark = pytest.mark.api
+pytestmark = [pytest.mark.api, pytest.mark.asyncio(loop_scope="module")]
+
+# test_admission.py checks every case without an API server, so CI repeats only every eighth.
+CASE_NAMES = list(CASES)[::8] if os.environ.get("JUNEAU_API_SAMPLE") else list(CASES)
 
 ELSEWHERE = ("cannot be changed", "is invalid")
 """What the API server says itself, because the rule is also in the CRD. Or the controllers have made the
 object before, so that another rule refuses the change."""
 
 
-@pytest.fixture
-async def cluster(installed: Installed) -> AsyncIterator[KubernetesCluster]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def with_webhooks(installed: Installed) -> AsyncIterator[KubernetesCluster]:
     async with KubernetesCluster(installed, services=INSTALLATION.services) as cluster:
-        await cluster.start()
         yield cluster
-        await cluster.stop()
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def cluster(with_webhooks: KubernetesCluster) -> AsyncIterator[KubernetesCluster]:
+    await with_webhooks.start()
+    yield with_webhooks
+    await with_webhooks.stop()
+    await with_webhooks.clean()
 
 
 async def test_kubectl_warns_about_host_bits(cluster: KubernetesCluster, installed: Installed):
@@ -44,7 +55,7 @@ IN_USE = "pool, removed while in use"
 """Here the VpcEndpoint has an address, so another rule refuses the change that is allowed without one."""
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", CASE_NAMES)
 async def test_kubectl_says_why_a_change_is_refused(
     cluster: KubernetesCluster, installed: Installed, name: str
 ):

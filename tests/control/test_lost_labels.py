@@ -268,9 +268,8 @@ class TestStrict:
         moved, _ = await operator.attempt(relabelled(operator, "default"))
         assert (HOME, res.Key("Subnet", "default")) in operator.access(moved)
 
+    @pytest.mark.parametrize("operator", STORES[1:], indirect=True)  # a lab always has admission
     async def test_the_api_server_refuses_the_removal_without_the_webhooks(self, operator):
-        if operator.plane is None:
-            pytest.skip("a lab always has admission")
         operator.cluster.admits = False
         try:
             for path in ("", "/status", "/finalize"):

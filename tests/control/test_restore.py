@@ -92,7 +92,7 @@ async def lose_everything(cluster: Cluster):
     if isinstance(cluster.store, EmbeddedStore):
         cluster.store = cluster.controllers = EmbeddedStore(cluster.admit)
     else:
-        await cluster._clean()
+        await cluster.clean()
     await cluster.start()
 
 

@@ -1,0 +1,141 @@
+"""What the Helm chart renders from its values."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.doc_blocks import ROOT
+from tests.helm_template import objects, template
+
+pytestmark = pytest.mark.api  # they start no API server, but only that suite may need Helm
+
+
+def test_helm_template_prints_no_hook_for_kubectl_to_apply() -> None:
+    workloads = {each["metadata"]["name"] for each in objects() if each["kind"] in ("DaemonSet", "Job")}
+    assert workloads == {"juneau-node"}
+    assert "helm.sh/hook" not in template().stdout
+
+
+def test_argo_cd_waits_for_no_daemonset_of_a_hook() -> None:
+    """It counts a DaemonSet with this strategy as healthy, and else waits for nodes that are down."""
+    sets = [each for each in objects("--set=renderHooks=true") if each["kind"] == "DaemonSet"]
+    strategies = {each["metadata"]["name"]: each["spec"]["updateStrategy"].get("type") for each in sets}
+    assert strategies == {"juneau-node": None, "juneau-preflight": "OnDelete", "juneau-uninstall": "OnDelete"}
+
+
+def test_policies_are_only_audited_on_request() -> None:
+    assert "- --audit-policies" in template("--set=networkPolicy.audit=true").stdout
+    default = template().stdout
+    assert "- --respawn" in default
+    assert "--audit-policies" not in default
+
+
+@pytest.mark.parametrize(
+    ("strategy", "unavailable", "surge"), [("Handover", 0, "10%"), ("null", 0, "10%"), ("Recreate", "10%", 0)]
+)
+def test_max_unavailable_is_the_number_of_nodes_with_both_strategies(strategy, unavailable, surge) -> None:
+    text = template(f"--set=node.updateStrategy={strategy},node.maxUnavailable=10%", "-s=templates/node.yaml")
+    [spec] = (each["spec"] for each in yaml.safe_load_all(text.stdout) if each["kind"] == "DaemonSet")
+    assert spec["updateStrategy"] == {"rollingUpdate": {"maxUnavailable": unavailable, "maxSurge": surge}}
+    [container] = spec["template"]["spec"]["containers"]
+    assert ("--take-over" in container["args"], "ports" in container) == (bool(surge), not surge)
+
+
+def test_one_value_turns_the_kernel_dns_cache_off() -> None:
+    assert "- --no-kernel-dns-cache" in template("--set=dns.kernelCache=false").stdout
+    without_the_value = template("--set=dns=null").stdout  # as after `helm upgrade --reuse-values`
+    assert "- --respawn" in without_the_value
+    assert "--no-kernel-dns-cache" not in template().stdout + without_the_value
+
+
+def test_a_change_of_the_allowed_servers_replaces_no_node_daemon() -> None:
+    def rendered(servers: str) -> dict[tuple[str, str], Any]:
+        text = template(f"--set=tenancy.strict=true,tenancy.allowedServers={servers}").stdout
+        return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text) if each}
+
+    one, two = rendered("{192.0.2.1}"), rendered("{192.0.2.1,logs.example:514}")
+    changed = {key for key in two if one[key] != two[key]}
+    deployments = {("Deployment", "juneau-controller"), ("Deployment", "juneau-webhook")}
+    assert changed == {("ConfigMap", "juneau-tenancy"), *deployments}
+    assert two["ConfigMap", "juneau-tenancy"]["data"] == {"allowed-servers": "192.0.2.1\nlogs.example:514"}
+
+
+def test_pod_ranges_and_the_overlap_of_subnets_go_to_both_deployments() -> None:
+    values = "extraPodCIDRs={100.64.0.0/10,10.1.0.0/16},tenancy.strict=true,tenancy.allowSubnetOverlap=true"
+    text = template(f"--set={values}").stdout
+    for flag in ("--extra-pod-cidr=100.64.0.0/10", "--extra-pod-cidr=10.1.0.0/16", "--allow-subnet-overlap"):
+        assert text.count(f"- {flag}\n") == 2
+
+
+def test_the_options_of_services_go_only_to_the_components_that_need_them() -> None:
+    text = template("--set=serviceSecrets.a=keys,serviceWorkers.a=2,serviceAddresses.b=169.254.200.1").stdout
+    for once in ("--service-workers=a=2", "--service-secret=a=/etc/juneau/secrets/a", 'secretName: "keys"'):
+        assert text.count(once) == 1
+    assert text.count("- --service-address=b=169.254.200.1\n") == 2
+
+
+def test_only_a_granted_package_gets_a_state_directory() -> None:
+    text = template("--set=serviceState.a=true,serviceState.b=false").stdout
+    assert text.count("--service-state") == text.count("- --service-state=a=/var/lib/juneau/state/a\n") == 1
+
+
+def test_a_package_gets_its_own_limits_and_metrics() -> None:
+    values = "serviceMemoryMiB.a=2048,serviceTmpMiB.a=0,serviceMetrics.a=true,serviceMetrics.b=false"
+    flags = re.findall(r"- (--service-(?:memory|tmp|metrics).*)", template(f"--set={values}").stdout)
+    assert flags == ["--service-memory=a=2048", "--service-tmp=a=0", "--service-metrics=a"]
+
+
+def test_each_container_that_imports_a_package_gets_its_variables_as_text(tmp_path: Path) -> None:
+    given = {"a": {"URL": 'x: "y" $(NODE) $$ \\\n<ü>'}}
+    (values := tmp_path / "values.json").write_text(json.dumps({"serviceEnv": given, "renderHooks": True}))
+    found = {
+        each["metadata"]["name"]: json.loads(variable["value"].replace("$$", "$"))
+        for each in yaml.safe_load_all(template(f"--values={values}").stdout)
+        if each and each["kind"] in ("DaemonSet", "Deployment")
+        for container in each["spec"]["template"]["spec"]["containers"]
+        for variable in container.get("env", ())
+        if variable["name"] == "JUNEAU_SERVICE_ENV" and "$" not in variable["value"].replace("$$", "")
+    }
+    parts = "node", "controller", "webhook", "preflight"
+    assert found == {f"juneau-{part}": given for part in parts}
+
+
+def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> None:
+    subprocess.run([ROOT / "scripts/manifests", tmp_path], check=True)
+    made = {file.name: file.read_text() for file in tmp_path.iterdir()}
+    assert "node.yaml" in made
+    assert made == {name: (ROOT / "deploy" / name).read_text() for name in made}, "run scripts/manifests"
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ("--set=podCidr=10.0.0.0/8", "podCidr"),
+        ("--set=extraPodCIDRs={fd00::/64}", "extraPodCIDRs"),
+        ("--set=tenancy.allowSubnetOverlap=true", "without tenancy.strict"),
+        ("--set=serviceCIDR=fd00::/108", "serviceCIDR"),
+        ("--set=image.repository=juneau:1", "repository"),
+        ("--set=image.digest=latest", "digest"),
+        ("--set=node.maxUnavailable=0", "maxUnavailable"),
+        ("--set=services.My_Service=x", "My_Service"),
+        ("--set=services.tally=x --kube-version=1.33.0", "need Kubernetes 1.35"),
+        ("--set=serviceMemoryMiB.a=63", "serviceMemoryMiB"),
+        ("--set=serviceEnv.a.PYTHONPATH=x", "PYTHONPATH"),
+        ("--set=serviceWorkers.a=17", "serviceWorkers"),
+        ("--set=serviceAddresses.a=10.0.0.1", "serviceAddresses"),
+        ("--set=serviceAddresses.a=169.254.77.1", "juneau uses 169.254.77.0/24"),
+        ("--set=serviceAddresses.a=169.254.200.1,serviceAddresses.b=169.254.200.1", "service a has"),
+        ("--namespace=default", "--namespace juneau-system"),
+    ],
+)
+def test_wrong_values_are_refused_by_name(options: str, named: str) -> None:
+    refused = template(*options.split())
+    assert refused.returncode
+    assert named in refused.stderr
