@@ -16,10 +16,21 @@ import pytest
 from e2e.cluster.client import LOGS, Client, made_by
 from e2e.cluster.cluster import Cluster
 from e2e.kind.cluster import KindCluster
-from tests.e2e import greeting_service, node_state, shop_example, tenants
+from tests.e2e import earlier_release, greeting_service, images, node_state, phases, shop_example, tenants
 from tests.e2e.doc_commands import follow
+from tests.waiting import wait_until_gone
 
 _PROJECT: Final = Path(__file__).parents[2]
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Sort this folder's tests by phase. Other tests keep their places."""
+    folder = Path(__file__).parent
+    places = [index for index, item in enumerate(items) if item.path.parent == folder]
+    by_phase = sorted((items[index] for index in places), key=phases.phase_of)
+    for index, item in zip(places, by_phase, strict=True):
+        items[index] = item
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -57,6 +68,20 @@ def image(cluster: Client) -> Path:
 
 
 @pytest.fixture(scope="session")
+def earlier_image(
+    request: pytest.FixtureRequest, cluster: Client, image: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """All nodes have imported the latest release, as `juneau:earlier`."""
+    work = tmp_path_factory.mktemp("earlier")
+    commit = earlier_release.check_out(work / "source")
+    _say(request, f"the earlier release is {commit}")
+
+    top = earlier_release.top_layer(work / "source", work / "layer")
+    below = images.layers(image, work)[:-1]
+    cluster.load(images.pack("juneau:earlier", top, *below))
+
+
+@pytest.fixture(scope="session")
 def untouched(cluster: Client) -> set[str]:
     """The state of the nodes before juneau is installed."""
     return node_state.read(cluster)
@@ -91,11 +116,30 @@ def shop_image(cluster: Client, tmp_path_factory: pytest.TempPathFactory) -> Non
 
 
 @pytest.fixture(scope="module")
-def vpcs(juneau: Client) -> Iterator[Client]:
-    """The VPCs and Pods of tenants.py."""
-    tenants.create(juneau)
+def strict_tenancy(juneau: Client) -> None:
+    """Turn `tenancy.strict` on, unless an earlier file has."""
+    if not juneau.kubectl("get", "configmap/juneau-tenancy", "-n=juneau-system", "--ignore-not-found"):
+        follow(juneau, "strict", "docs/operate/tenants.md")
+
+    # Helm returns while old daemons still drain.
+    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
+    wait_until_gone(lambda: juneau.kubectl("get", "pods", "-n=juneau-system", deleted))
+
+
+@pytest.fixture(scope="module")
+def vpcs(request: pytest.FixtureRequest, juneau: Client) -> Iterator[Client]:
+    """The VPCs and Pods of tenants.py. phases.py says which files share them."""
+    if tenants.exist(juneau):
+        tenants.reset(juneau)
+    else:
+        tenants.create(juneau)
+    failures_before = request.session.testsfailed
+
     yield juneau
-    tenants.delete(juneau)
+
+    may_be_damaged = request.session.testsfailed > failures_before
+    if may_be_damaged or not phases.is_vpcs_needed_after(request.path, request.session.items):
+        tenants.delete(juneau)
 
 
 def _say(request: pytest.FixtureRequest, text: str) -> None:

@@ -37,6 +37,27 @@ def create(cluster: Client) -> None:
             cluster.apply(pod(f"{vpc}{number}", node.name, NAMESPACE, subnet=vpc, address=wanted))
     only = pod("green-only", cluster.nodes[0].name, NAMESPACE, subnet=GREEN, address=str(ONLY_GREEN))
     cluster.apply(only)
+    _wait_until_connected(cluster)
+
+
+def exist(cluster: Client) -> bool:
+    return bool(cluster.kubectl("get", "namespace", NAMESPACE, "--ignore-not-found", "-o=name"))
+
+
+def reset(cluster: Client) -> None:
+    """Remove the Pods, Services and NetworkPolicies that tests have added to the namespace."""
+    kept = ["green-only"]
+    for vpc in TENANTS:
+        kept += [f"{vpc}1", f"{vpc}2", f"web-{vpc}"]
+    others = ",".join(f"metadata.name!={name}" for name in kept)
+
+    cluster.kubectl(
+        "delete", "pods,services,networkpolicies", f"-n={NAMESPACE}", f"--field-selector={others}"
+    )
+    _wait_until_connected(cluster)
+
+
+def _wait_until_connected(cluster: Client) -> None:
     wait_ready(cluster)
     for vpc, number in product(TENANTS, (1, 2)):
         wait_until(partial(_knows_all_pods, cluster, vpc, number))

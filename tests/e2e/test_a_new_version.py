@@ -1,4 +1,4 @@
-"""An upgrade from the latest release and back, with kustomize. It runs first, because of its name.
+"""An upgrade from the latest release and back, with kustomize.
 
 With JUNEAU_KEEP_STORED=FOLDER, it also writes there what the release has stored (CONTRIBUTING.md).
 """
@@ -27,10 +27,12 @@ from tests.e2e.earlier_release import (
     wait_for_rollouts,
 )
 from tests.e2e.objects import ours, pod, service
+from tests.e2e.phases import Phase
 from tests.stored_data import by_name, lost
 from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.EARLIER_RELEASE
 
 _PLATFORM: Final = "10.90.0.0/24"
 _TO_PLATFORM: Final = "10.80.255.9"
@@ -39,13 +41,12 @@ _RECORDS: Final = "/var/lib/juneau/cni"
 
 @pytest.fixture
 def earlier(
-    cluster: Client, image: Path, untouched: set[str], say: Callable[[str], None], tmp_path: Path
+    cluster: Client, image: Path, earlier_image: None, untouched: set[str], tmp_path: Path
 ) -> Iterator[Client]:
     """Install the earlier version. Afterwards, remove juneau without Helm."""
     source = tmp_path / "source"
-    say(f"the earlier release is {check_out(source)}")
+    check_out(source)
     below = images.layers(image, tmp_path)[:-1]
-    cluster.load(images.pack("juneau:earlier", top_layer(source, tmp_path / "layer"), *below))
     abi = source / "juneau/packetplane/bpf/abi.py"  # so this version must copy the flows of the downloads
     abi.write_text(
         abi.read_text().replace("_ENDPOINT_FLOW.size, ENDPOINT_FLOWS", "_ENDPOINT_FLOW.size, 100_000")

@@ -1,4 +1,4 @@
-"""An upgrade from the latest release and its rollback, under strict tenancy. By its name, it runs second."""
+"""An upgrade from the latest release and its rollback, under strict tenancy."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from tests.e2e.doc_commands import follow
 from tests.e2e.earlier_release import (
     check_out,
     list_objects,
-    top_layer,
     wait_for_new_controllers,
     wait_for_rollouts,
 )
 from tests.e2e.objects import ours, pod
+from tests.e2e.phases import Phase
 from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.EARLIER_RELEASE
 
 PAGE = "docs/operate/tenants.md"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
@@ -39,12 +40,10 @@ VALUES = {
 
 
 @pytest.fixture
-def earlier(cluster, image, untouched, say, tmp_path):
+def earlier(cluster, earlier_image, untouched, tmp_path):
     """Install the earlier release with the two tenants of the manual. Afterwards, remove juneau."""
     source = tmp_path / "source"
-    say(f"the earlier release is {check_out(source)}")
-    below = images.layers(image, tmp_path)[:-1]
-    cluster.load(images.pack("juneau:earlier", top_layer(source, tmp_path / "layer"), *below))
+    check_out(source)
     images.tag_tools(cluster, images.PYTHON)
     subprocess.run([ROOT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
     follow(cluster, "install", folder=source, image={"repository": "juneau", "tag": "earlier"}, **VALUES)

@@ -9,6 +9,7 @@ import pytest
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import pod, service
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import (
     BLUE,
     NAMESPACE,
@@ -22,6 +23,7 @@ from tests.e2e.tenants import (
 )
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 _ATTACKER: Final = "attacker"
 _SPOOFED: Final = "10.80.0.77"

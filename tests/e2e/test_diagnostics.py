@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from e2e.cluster.client import Client
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, ONLY_GREEN, address, juneau, run
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 
 def test_the_commands_of_a_lab_work_in_the_pod_of_the_node_daemon(vpcs: Client) -> None:

@@ -6,11 +6,13 @@ import re
 import pytest
 
 from tests.e2e import kubernetes_suite
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, NAMESPACE, address, try_call, wait_reached
 from tests.e2e.tenants import juneau as on_node
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 ALL = os.environ.get("JUNEAU_ALL_POLICY_TESTS") == "1"
 COUNT = 48

@@ -13,10 +13,12 @@ import pytest
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import pod
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, wait_reached, wait_ready
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 _API_SERVER_S: Final = 60.0
 _CONTROLLER_S: Final = 10.0

@@ -10,10 +10,12 @@ import pytest
 from e2e.cluster.client import Client
 from tests.e2e.faults import plugin
 from tests.e2e.objects import Object, pod
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, CIDR, NAMESPACE
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 _SERVER: Final = """
 from http.server import *

@@ -12,9 +12,11 @@ import pytest
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import Object, pod
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import TENANTS
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 _NAMESPACE: Final = "restricted"
 _ADDRESS: Final = "10.80.0.60"

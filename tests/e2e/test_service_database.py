@@ -19,10 +19,12 @@ from e2e.cluster.client import Client
 from tests.doc_blocks import ROOT
 from tests.e2e import greeting_service, images
 from tests.e2e.doc_commands import follow
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, run
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+PHASE = Phase.OWN_VALUES
 
 _EXAMPLE: Final = ROOT / "examples" / "notes"
 _REDIS_IMAGE: Final = "localhost/redis:1"
@@ -88,7 +90,6 @@ def notes(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory) -
     vpcs.kubectl("wait", "--for=condition=Ready", "pod/redis", "-n=data")
     yield vpcs
     vpcs.kubectl("delete", "namespace", "data", "--wait=false")
-    follow(vpcs, "upgrade")
 
 
 def _send(cluster: Client, pod: str, line: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -13,10 +12,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from e2e.cluster.client import Client
 from tests.e2e import greeting_service, images
 from tests.e2e.doc_commands import follow
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, run
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+PHASE = Phase.OWN_VALUES
 
 _MODULE: Final = """
 import json, os, resource, shutil
@@ -60,7 +61,7 @@ def _install(site: Path, name: str, version: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def packages(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+def packages(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory) -> Client:
     work = tmp_path_factory.mktemp("packages")
     for name, version in _VERSIONS.items():
         _install(work / "layer/opt/juneau/services" / name, name, version)
@@ -68,8 +69,7 @@ def packages(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory
         image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
     vpcs.load(images.pack("juneau:packages", work / "layer", *images.layers(image, work)))
     follow(vpcs, "upgrade", image={"repository": "juneau", "tag": "packages"}, **_VALUES)
-    yield vpcs
-    follow(vpcs, "upgrade")
+    return vpcs
 
 
 def _ask(cluster: Client, name: str) -> list[object]:

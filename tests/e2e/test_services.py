@@ -7,10 +7,12 @@ import pytest
 from e2e.cluster.client import Client
 from tests.e2e.greeting_service import COUNT_PORT, PORT, SAMPLE_PORT
 from tests.e2e.objects import ours, pod, service
+from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, try_call, wait_reached, wait_ready
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.SHARED_VPCS
 
 
 @pytest.mark.parametrize("vpc", TENANTS)

@@ -1,7 +1,4 @@
-"""docs/operate/tenants.md.
-
-It leaves tenancy.strict on, so by its name it runs just before the removal of juneau.
-"""
+"""docs/operate/tenants.md."""
 
 from __future__ import annotations
 
@@ -13,9 +10,11 @@ from e2e.cluster.machine import Machine
 from tests.e2e import faults, images, shop_example
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod
+from tests.e2e.phases import Phase
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.STRICT_TENANCY
 
 PAGE = "docs/operate/tenants.md"
 LABEL = "juneau.loutres.me/ready"

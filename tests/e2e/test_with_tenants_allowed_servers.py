@@ -1,20 +1,22 @@
-"""`tenancy.allowedServers` reaches running node daemons. test_with_tenants.py has enabled strict tenancy."""
+"""`tenancy.allowedServers` reaches running node daemons."""
 
 import itertools
 import json
 
 import pytest
 
+from tests.e2e.phases import Phase
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.STRICT_TENANCY
 
 SYSTEM = "-n=juneau-system"
 _SERIAL = itertools.count()
 
 
 @pytest.fixture
-def allow(juneau):
+def allow(juneau, strict_tenancy):
     """Yield a function that sets the list. Restore it, or the next `helm upgrade` would have a conflict."""
     target = "configmap/juneau-tenancy", SYSTEM
 

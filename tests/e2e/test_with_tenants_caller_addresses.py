@@ -7,11 +7,12 @@ from contextlib import ExitStack
 import pytest
 
 from tests.e2e import caller_backends as backends
-from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod
+from tests.e2e.phases import Phase
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
+PHASE = Phase.STRICT_TENANCY
 
 TENANTS = ("red", "blue")
 JOBS = 100
@@ -63,9 +64,8 @@ def wait_for_release(cluster):
 
 
 @pytest.fixture(scope="module")
-def platform(juneau, tmp_path_factory):
+def platform(juneau, strict_tenancy, tmp_path_factory):
     """On each node, the Pods `client-NODE` of both tenants have the address of that node's backend."""
-    follow(juneau, "strict", "docs/operate/tenants.md")
     juneau.load(backends.image(tmp_path_factory.mktemp("servers")))
     operators = [each for each in backends.EXAMPLE if each["kind"] not in ("Service", "ConfigMap", "Pod")]
     for tenant in TENANTS:

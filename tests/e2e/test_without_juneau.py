@@ -1,4 +1,4 @@
-"""What stays when juneau is removed. It runs last, in the order of the files' names."""
+"""What stays when juneau is removed."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from e2e.cluster.client import Client
 from tests.e2e import node_state
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod
+from tests.e2e.phases import Phase
 from tests.waiting import wait_until_gone
 
 pytestmark = pytest.mark.cluster
+PHASE = Phase.REMOVAL
 
 
 def test_nodes_are_as_before_and_ordinary_pods_notice_nothing(
