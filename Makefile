@@ -4,12 +4,21 @@ PY := .venv/bin/python
 PARALLEL := --dist loadfile --no-loadscope-reorder
 E2E := tests/e2e
 SAMPLE := a_new_version attacks chart credential_broker gateway_egress network_policy services vpcs without_juneau
+# What depends on kind or on versions: the network and kube-proxy, the kubelet and containerd, Helm and admission.
+ON_KIND := attacks cluster first_steps_on_kind gateway_egress local_traffic_policy vpcs
+ON_KIND += beside_kubelet probes services
+ON_KIND += chart uninstall with_tenants without_juneau
+HELM_TESTS := tests/control/test_chart_templates.py
+KIND_TESTS := $(HELM_TESTS) $(patsubst %,tests/e2e/test_%.py,$(sort $(ON_KIND)))
+KIND_TESTS += tests/e2e/test_pod_lifecycle.py::test_a_new_sandbox_has_the_address_of_the_old_one
 # Otherwise each process of pytest rewrites the assertions of all test files again.
 unexport PYTHONDONTWRITEBYTECODE
+# Where tests/durations.py records each test. A target that calls another one passes its own file on.
+export JUNEAU_DURATIONS := $(or $(JUNEAU_DURATIONS),$(CURDIR)/build/durations/$(firstword $(MAKECMDGOALS))-$(shell date +%Y%m%d-%H%M%S 2>/dev/null).tsv)
 # These targets build Kubernetes from source; see e2e/binaries.
 e2e e2e-api e2e-policy e2e-cluster-policy e2e-kind scale: export JUNEAU_KUBERNETES ?= newest
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -53,7 +62,7 @@ test-newest: setup-test
 
 ## test-newest-sample  a shorter test-newest for CI: what depends on Python's internals, the test kit and the stack's asyncio
 test-newest-sample:
-	@$(MAKE) --no-print-directory test-newest ARGS="--tier fast tests/testing tests/netstack/aio"
+	@$(MAKE) --no-print-directory test-newest ARGS="-n 0 --tier fast tests/testing tests/netstack/aio"
 
 ## test-python-VERSION  the same on another Python, such as 3.12, and the tests of the stack and the test kit on its compiled wheel
 test-python-%:
@@ -120,7 +129,7 @@ test-compiled:
 ## test-compiled-sample  a shorter test-compiled for CI: the compiled modules' own tests that are not slow, and the lab's traffic
 test-compiled-sample:
 	@scripts/setup test compile
-	@scripts/test-compiled $(PY) -m "not slow and not soak" tests/netstack tests/packetplane/io tests/lab/test_traffic.py
+	@scripts/test-compiled $(PY) -n 0 -m "not slow and not soak" tests/netstack tests/packetplane/io tests/lab/test_traffic.py
 
 ## test-wheel  the stack's tests against the wheel as users get it: no extras, Python 3.11 and 3.13
 test-wheel: setup-test
@@ -181,10 +190,14 @@ e2e-policy: setup-e2e
 e2e-cluster-policy: setup-e2e
 	@JUNEAU_ALL_POLICY_TESTS=1 $(PY) -m pytest -v -m cluster tests/e2e/test_cluster_network_policy.py
 
-## e2e-kind  the same tests on kind, with the oldest Kubernetes and Helm; needs Docker or Podman (see e2e/README.md)
+## e2e-kind  the tests that depend on kind or on versions, with the oldest Kubernetes and Helm; needs Docker or Podman (see e2e/README.md)
 e2e-kind: kind-engine setup-e2e
 	@oldest=$$(e2e/oldest helm) && HELM=$${HELM:-$$oldest/helm} JUNEAU_KIND=1 \
-	  $(PY) -m pytest -v -m cluster --timeout 1800 $(or $(ARGS),tests/e2e)
+	  $(PY) -m pytest -v -m "cluster or api" --timeout 1800 $(or $(ARGS),$(KIND_TESTS))
+
+## e2e-kind-all  all tests of `make e2e` on kind
+e2e-kind-all:
+	@$(MAKE) --no-print-directory e2e-kind ARGS="$(HELM_TESTS) tests/e2e $(ARGS)"
 
 kind-engine:
 	@e2e/kind/engine >/dev/null
@@ -225,7 +238,7 @@ e2e-api: setup-test
 	@binaries=$$(e2e/binaries) && KUBEBUILDER_ASSETS=$$binaries $(PY) -m pytest -m api \
 	  -n 3 $(PARALLEL) --timeout 600 tests/control $(ARGS)
 
-## e2e-api-sample  a shorter e2e-api for CI, on a packaged API server: every eighth test of each file
+## e2e-api-sample  a shorter e2e-api for CI, on a packaged API server: all tests that need one, and a few of the embedded store's
 e2e-api-sample:
 	@JUNEAU_API_SAMPLE=1 $(MAKE) --no-print-directory e2e-api JUNEAU_KUBERNETES=packaged
 

@@ -52,7 +52,7 @@ jobs:
           path: ~/.cache/juneau/kubernetes-*
           key: kubernetes-${{ hashFiles('e2e/newest', 'e2e/go.*', 'e2e/conformance/*', 'e2e/coredns/*') }}
       - name: Install Podman
-        if: inputs.target == 'e2e-kind'
+        if: startsWith(inputs.target, 'e2e-kind')
         run: |
           apt-get update -qq
           apt-get install -y -qq podman
