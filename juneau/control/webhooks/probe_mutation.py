@@ -32,20 +32,24 @@ async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
     """
     subnet = subnet_of(informer.objects, pod)
     # The annotation is set already if the manifest is a copy of a mutated Pod.
-    own = probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))
-    if subnet is None and not own:
+    app_port_by_probe = probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))
+    if subnet is None and not app_port_by_probe:
         return pod
-    found = pod.to_json()
-    ports = dict.fromkeys(own.get(port, port) for _, port in calls(found.get("spec", {})))
-    if subnet is None or not ports:
-        return _replaced(found, own, {}) if own else pod
-    if len(ports) > probe_ports.PER_VPC:
+
+    manifest = pod.to_json()
+    called_ports = [port for _, port in calls(manifest.get("spec", {}))]
+    app_ports = dict.fromkeys(app_port_by_probe.get(port, port) for port in called_ports)  # each once
+    if subnet is None or not app_ports:
+        return _replaced(manifest, app_port_by_probe, {}) if app_port_by_probe else pod
+    if len(app_ports) > probe_ports.PER_VPC:
         cause = (
-            f"{pod}: probes and hooks name {len(ports)} ports, and at most {probe_ports.PER_VPC} are possible"
+            f"probes and hooks name {len(app_ports)} ports, and at most {probe_ports.PER_VPC} are possible"
         )
-        raise ValueError(f"{cause} (use exec for some of them)")
-    chosen = probe_ports.ports_of(await _vpc_id(informer, subnet.spec.vpc, deadline))
-    return _replaced(found, own, dict(zip(ports, chosen, strict=False)))
+        raise ValueError(f"{pod}: {cause} (use exec for some of them)")
+
+    vpc_id = await _vpc_id(informer, subnet.spec.vpc, deadline)
+    probe_by_app_port = dict(zip(app_ports, probe_ports.ports_of(vpc_id), strict=False))
+    return _replaced(manifest, app_port_by_probe, probe_by_app_port)
 
 
 def keep(pod: Pod, old: Pod) -> Pod:
@@ -68,6 +72,7 @@ async def _vpc_id(informer: Informer, name: str, deadline: float) -> int:
         vpc = informer.objects.get(Vpc, name)
         if vpc is not None and vpc.status.vpc_id:
             return vpc.status.vpc_id
+
         if asyncio.get_running_loop().time() + pause > deadline:
             cause = f"Vpc {name} has no id yet, which the ports of probes and hooks need"
             raise ValueError(f"{cause} (try again; do juneau's controllers run?)")
@@ -76,15 +81,18 @@ async def _vpc_id(informer: Informer, name: str, deadline: float) -> int:
         await informer.refresh(Key("Vpc", name))
 
 
-def _replaced(pod: dict[str, Any], own: Mapping[int, int], chosen: Mapping[int, int]) -> Pod:
+def _replaced(
+    pod: dict[str, Any], app_port_by_probe: Mapping[int, int], probe_by_app_port: Mapping[int, int]
+) -> Pod:
     """Return the Pod with other ports in its probes and hooks, and with the annotation that maps them back.
 
-    `own` maps each current probe port to the application's port. `chosen` maps ports of the application to
-    their new probe ports. A port that `chosen` lacks becomes the application's port again.
+    The first mapping has the current probe ports, and the second the new ones. A port that the second lacks
+    becomes the application's port again.
     """
     for call, port in calls(pod.get("spec", {})):
-        wanted = own.get(port, port)
-        call["port"] = chosen.get(wanted, wanted)
+        app_port = app_port_by_probe.get(port, port)
+        call["port"] = probe_by_app_port.get(app_port, app_port)
+
     annotations = pod["metadata"].setdefault("annotations", {})
-    annotations[_KEY] = probe_ports.write({probe: port for port, probe in chosen.items()})
+    annotations[_KEY] = probe_ports.write({probe: port for port, probe in probe_by_app_port.items()})
     return read(Pod, pod)

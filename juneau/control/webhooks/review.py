@@ -119,15 +119,18 @@ class Reviewer:
         """
         request = review["request"]
         deadline = asyncio.get_running_loop().time() + _REFRESH_TIME_FRACTION * timeout_s
-        response = await self._response(request, deadline, tenant, mutates=mutates) | {"uid": request["uid"]}
+        response = await self._response(request, deadline, tenant, mutates=mutates)
+        response["uid"] = request["uid"]
         return {"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response}
 
     async def _response(
         self, request: Mapping[str, Any], deadline: float, tenant: Hashable, *, mutates: bool
     ) -> dict[str, Any]:
         objects = self._informer.objects
-        found = request["object"]
+        received = request["object"]
         run = self._scheduler.run
+
+        # These kinds have no model of ours, and are reviewed as JSON.
         if is_binding(request):
             return await self._review_binding(request)
         if ingress_warnings.is_ingress(request):
@@ -138,31 +141,41 @@ class Reviewer:
             pod = daemon_set_warnings.pod_of(request)
             notes += await daemon_set_nodes.warnings(objects, pod, self._connection, self._scheduler, tenant)
             return {"allowed": True, "warnings": list(map(str, notes))}
-        if found:
-            if found.get("kind") == "NetworkPolicy" and not size_limits.is_limited(objects, found, None):
+
+        # The size is checked first, because parsing a huge object would delay other tenants.
+        if received:
+            if received.get("kind") == "NetworkPolicy" and not size_limits.is_limited(
+                objects, received, None
+            ):
                 return {"allowed": True}
             cause = await run(tenant, lambda: _too_large(objects, request))
             if cause:
                 return _refusal(cause)
+
         try:
             async with self._scheduler.lock(tenant):
                 new = await _resource(request, "object")
                 old = await _resource(request, "oldObject")
         except StoreError as error:  # after mutation, the API server's own validation reports it
             return {"allowed": True} if mutates else _refusal(str(error))
+
+        # A deletion must wait while the object's owner still needs it.
         if new is None and isinstance(old, NetworkInterface | NetworkEndpoint):
             return await self._review_garbage_collection(old)
         if new is None and old is not None:
             owner = await self._owner_in_use(request, old)
             if owner is not None:
                 return _refusal(f"{old} stays until nothing uses {owner}")
+
         try:
             admitted, notes = await self._admitted(new, old, deadline, tenant, mutates=mutates)
         except (StoreError, ValueError) as error:
             return _refusal(str(error))
         if not mutates and old is None and _lacks_additions(new, admitted):
             notes.append(_CHANGED_AFTER_MUTATION)
-        return await run(tenant, lambda: _allowed(found, new, old, admitted if mutates else None, notes))
+
+        mutated = admitted if mutates else None
+        return await run(tenant, lambda: _allowed(received, new, old, mutated, notes))
 
     async def _admitted(
         self, new: Resource | None, old: Resource | None, deadline: float, tenant: Hashable, *, mutates: bool
@@ -171,9 +184,10 @@ class Reviewer:
         refused, and StoreError if an object cannot be read again.
         """
         if isinstance(new, NetworkPolicy):
-            return new, await self._scheduler.run(
-                tenant, partial(network_policy_review.review, self._informer.objects, new, old)
-            )
+            review = partial(network_policy_review.review, self._informer.objects, new, old)
+            return new, await self._scheduler.run(tenant, review)
+
+        # Before the rules: an updated or copied Pod gets its earlier probe ports.
         if mutates and isinstance(new, Pod) and isinstance(old, Pod):
             new = await self._scheduler.run(tenant, partial(probe_mutation.keep, new, old))
         elif mutates and isinstance(new, Pod):
@@ -181,7 +195,10 @@ class Reviewer:
             new = await self._scheduler.run(tenant, restore)
         elif self._placement and isinstance(new, Pod) and old is None and new.spec.node_name:
             await self._placement.current_node(new.spec.node_name)
+
         admitted, notes = await self._decide(new, old, deadline, tenant)
+
+        # These mutations of a new Pod may wait for the API server, which the rules cannot.
         if mutates and isinstance(admitted, Pod) and old is None:
             admitted = await probe_mutation.choose(self._informer, admitted, deadline)
             if self._connection and isinstance(new, Pod) and writer_of(new.spec) is None:
@@ -202,12 +219,13 @@ class Reviewer:
 
         A foreground deletion (`--cascade=foreground`) would delete it first, while the Pod still runs.
         """
-        pod = Key("Pod", dependent.spec.pod_ref.name, dependent.namespace)
-        if self._informer.objects.at(pod) is not None:
-            await self._informer.refresh(pod)
-        found = self._informer.objects.at(pod)
-        if found is not None and found.metadata.uid == dependent.spec.pod_ref.uid:
-            return _refusal(f"{dependent} stays until {found} has ended")
+        pod_key = Key("Pod", dependent.spec.pod_ref.name, dependent.namespace)
+        if self._informer.objects.at(pod_key) is not None:
+            await self._informer.refresh(pod_key)  # the cache may not have its deletion yet
+
+        pod = self._informer.objects.at(pod_key)
+        if pod is not None and pod.metadata.uid == dependent.spec.pod_ref.uid:
+            return _refusal(f"{dependent} stays until {pod} has ended")
         return {"allowed": True}
 
     async def _owner_in_use(self, request: Mapping[str, Any], dependent: Resource) -> Resource | None:
@@ -217,13 +235,16 @@ class Reviewer:
         The deletion is then refused. Argo CD deletes in the foreground, which would free the ids and
         addresses of a network in use.
         """
-        reference = next((each for each in dependent.owners if each.controller), None)
-        if request.get("userInfo", {}).get("username") not in _GARBAGE_COLLECTORS or reference is None:
+        username = request.get("userInfo", {}).get("username")
+        reference = next((candidate for candidate in dependent.owners if candidate.controller), None)
+        if username not in _GARBAGE_COLLECTORS or reference is None:
             return None
+
         key = Key(reference.kind, reference.name)
         if BY_KIND.get(key.kind) not in PROTECTED or self._informer.objects.at(key) is None:
             return None
-        await self._informer.refresh(key)
+
+        await self._informer.refresh(key)  # the finalizer may just have been removed
         owner = self._informer.objects.at(key)
         if owner is not None and dependent.is_owned_by(owner) and FINALIZER in owner.metadata.finalizers:
             return owner
@@ -241,19 +262,25 @@ class Reviewer:
         """
         if isinstance(new, Service) or (isinstance(new, Pod) and old is None):
             await self._refresh_namespace(new)
+
         while True:
             notes: list[Refusal] = []
             try:
                 admit = partial(self._admit, self._informer.objects, new, old, notes)
                 admitted = await self._scheduler.run(tenant, admit)
             except Denied as error:
-                if not await self._refresh(error.because, deadline):
-                    raise
-            else:
-                if old is None and await self._wait_for_controllers(admitted, deadline):
+                was_stale = await self._refresh(error.because, deadline)
+                if was_stale:
                     continue
-                if not await self._refresh({key for note in notes for key in note.because}, deadline):
-                    return admitted, notes
+                raise
+
+            if old is None and await self._wait_for_controllers(admitted, deadline):
+                continue
+
+            causes = {key for note in notes for key in note.because}
+            was_stale = await self._refresh(causes, deadline)
+            if not was_stale:
+                return admitted, notes
 
     async def _wait_for_controllers(self, new: Resource | None, deadline: float) -> bool:
         """If `new` is a Pod, wait until the controllers have allocated the addresses that it needs of its
@@ -277,11 +304,13 @@ class Reviewer:
         """
         if new.metadata.annotation("subnet" if isinstance(new, Pod) else "vpc"):
             return
+
         objects = self._informer.objects
         namespace = objects.get(Namespace, new.namespace)
         if namespace is None or not namespace.subnet:
             await self._informer.refresh(Key("Namespace", new.namespace))
             namespace = objects.get(Namespace, new.namespace)
+
         if namespace and namespace.subnet and objects.get(Subnet, namespace.subnet) is None:
             await self._informer.refresh(Key("Subnet", namespace.subnet))
 
@@ -311,22 +340,23 @@ def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:
     """Return why the request's object is created above a size limit or grows above one, or "" if it does not.
     This works on the unparsed JSON.
     """
-    found = request["object"]
+    received = request["object"]
     metadata = _metadata(request, "object")
-    for refusal in size_limits.growth(
-        objects, found | {"metadata": metadata}, request.get("oldObject") or None
-    ):
-        namespace = metadata.get("namespace", "") if is_namespaced(found["kind"]) else ""
-        return f"{Key(found['kind'], metadata['name'], namespace)}: {refusal}"
+    new = received | {"metadata": metadata}
+    old = request.get("oldObject") or None
+
+    for refusal in size_limits.growth(objects, new, old):
+        namespace = metadata.get("namespace", "") if is_namespaced(received["kind"]) else ""
+        return f"{Key(received['kind'], metadata['name'], namespace)}: {refusal}"
     return ""
 
 
 async def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
-    found = request.get(field)
-    if not found:
+    received = request.get(field)
+    if not received:
         return None
-    kind = KINDS[found["apiVersion"], found["kind"]]
-    return await read_in_time_slices(kind, found | {"metadata": _metadata(request, field)})
+    kind = KINDS[received["apiVersion"], received["kind"]]
+    return await read_in_time_slices(kind, received | {"metadata": _metadata(request, field)})
 
 
 def _metadata(request: Mapping[str, Any], field: str) -> dict[str, Any]:
@@ -338,7 +368,7 @@ def _metadata(request: Mapping[str, Any], field: str) -> dict[str, Any]:
 
 
 def _allowed(
-    found: Mapping[str, Any],
+    received: Mapping[str, Any],
     new: Resource | None,
     old: Resource | None,
     wanted: Resource | None,
@@ -346,15 +376,17 @@ def _allowed(
 ) -> dict[str, Any]:
     """Return the response that allows a change, with its warnings and its patch.
 
-    `found` is `new` as it was received. `wanted` is the mutated object, or None in the validating webhook.
+    `received` is `new` as it was received. `wanted` is the mutated object, or None in the validating webhook.
     """
     response: dict[str, Any] = {"allowed": True}
-    as_written = (*corrections(found, new), *received_nulls(found, new, old)) if new else ()
-    warnings = [f"{new or old}: {each}" for each in (*as_written, *notes)]
+
+    notes_on_json = (*corrections(received, new), *received_nulls(received, new, old)) if new else ()
+    warnings = [f"{new or old}: {note}" for note in (*notes_on_json, *notes)]
     if warnings:
         response["warnings"] = warnings  # kubectl prints them
+
     if wanted is not None and (isinstance(new, CustomResource) or wanted is not new):
-        changes = json.dumps(list(_changes(found, wanted.to_json())))
+        changes = json.dumps(list(_changes(received, wanted.to_json())))
         response |= {"patchType": "JSONPatch", "patch": base64.b64encode(changes.encode()).decode()}
     return response
 
@@ -363,25 +395,27 @@ def _refusal(message: str) -> dict[str, Any]:
     return {"allowed": False, "status": {"code": 403, "reason": "Forbidden", "message": message}}
 
 
-def _changes(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the JSON Patch operations that give `found` the spec, labels, annotations, finalizers and owner
-    references of `wanted`. Keys that `wanted` lacks are removed only from the labels.
+def _changes(received: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the JSON Patch operations that give `received` the spec, labels, annotations, finalizers and
+    owner references of `wanted`. Keys that `wanted` lacks are removed only from the labels.
     """
     metadata = {key: value for key, value in wanted["metadata"].items() if key in _PATCHED_METADATA}
-    for label in found["metadata"].get("labels", {}).keys() - metadata.get("labels", {}).keys():
+    for label in received["metadata"].get("labels", {}).keys() - metadata.get("labels", {}).keys():
         yield {"op": "remove", "path": f"/metadata/labels/{_escaped(label)}"}
-    found_owners = found["metadata"].get("ownerReferences", [])
+
+    received_owners = received["metadata"].get("ownerReferences", [])
     wanted_owners = wanted["metadata"].get("ownerReferences", [])
-    if [each.get("uid") for each in found_owners] != [each.get("uid") for each in wanted_owners]:
+    if [owner.get("uid") for owner in received_owners] != [owner.get("uid") for owner in wanted_owners]:
         yield {"op": "add", "path": "/metadata/ownerReferences", "value": wanted_owners}
-    yield from _patch(found["metadata"], metadata, "/metadata")
-    yield from _patch(found, {"spec": wanted["spec"]} if "spec" in wanted else {}, "")
+
+    yield from _patch(received["metadata"], metadata, "/metadata")
+    yield from _patch(received, {"spec": wanted["spec"]} if "spec" in wanted else {}, "")
 
 
-def _patch(found: Mapping[str, Any], wanted: Mapping[str, Any], path: str) -> Iterator[dict[str, Any]]:
+def _patch(received: Mapping[str, Any], wanted: Mapping[str, Any], path: str) -> Iterator[dict[str, Any]]:
     for key, value in wanted.items():
         place = f"{path}/{_escaped(key)}"
-        old = found.get(key)
+        old = received.get(key)
         if isinstance(value, dict) and isinstance(old, dict):
             yield from _patch(old, value, place)
         elif value != old:

@@ -47,26 +47,40 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
     """
     if pod.spec.host_network or _MIRROR in pod.metadata.annotations:
         return pod
+
     pod = with_subnet(objects, pod)
     subnet = subnet_of(objects, pod)
     if subnet is None:
         return pod
+
+    env, files = _client_configuration(objects, subnet, installation)
+    spec = _with_dns(pod, subnet, installation.domain)
+    spec = _with_env(spec, env)
+    spec = pod_config_files.with_files(spec, files, installation.init_image)
+    if installation.restricts_placement:
+        spec = node_placement.on_ready_node(spec)
+    return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
+
+
+def _client_configuration(
+    objects: Objects, subnet: Subnet, installation: Installation
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return what the services of a Subnet give to its Pods: variables by name, and files' texts by path."""
     env: dict[str, str] = {}
     files: dict[str, str] = {}
     services = services_of(objects, subnet, installation)
     for service in services:
         env |= variables(service, subnet, installation.domain)
+
+        # A service that sets `no_proxy` is a proxy, and Pods must reach the other services without it.
         for name in service.pod_env.keys() & _NO_PROXY:
-            env[name] = ",".join([env[name], *_unproxied(service, services, subnet, installation)])
+            direct_addresses = _unproxied(service, services, subnet, installation)
+            env[name] = ",".join([env[name], *direct_addresses])
+
         if service.pod_file is not None:
-            files[service.pod_file.path] = service.pod_file.text.replace(
-                "{address}", _address(subnet, service)
-            )
-    spec = _with_env(_with_dns(pod, subnet, installation.domain), env)
-    spec = pod_config_files.with_files(spec, files, installation.init_image)
-    if installation.restricts_placement:
-        spec = node_placement.on_ready_node(spec)
-    return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
+            address = _address(subnet, service)
+            files[service.pod_file.path] = service.pod_file.text.replace("{address}", address)
+    return env, files
 
 
 def subnet_of(objects: Objects, pod: Pod) -> Subnet | None:
@@ -110,26 +124,33 @@ def cluster_first(pod: Pod, server: str, domain: str) -> DnsConfig:
     Pod's own `dnsConfig`. Nameservers and search domains beyond the API server's limits are dropped.
     """
     config = pod.spec.dns_config
-    servers = list(dict.fromkeys([server, *config.nameservers]))[:_MAX_NAMESERVERS]
-    domains = list(dict.fromkeys([*searches(pod.namespace, domain), *config.searches]))[:_MAX_SEARCHES]
+    servers = _unique([server, *config.nameservers])[:_MAX_NAMESERVERS]
+
+    domains = _unique([*searches(pod.namespace, domain), *config.searches])[:_MAX_SEARCHES]
     while len(" ".join(domains)) > _MAX_SEARCH_CHARACTERS:
         domains.pop()
+
     options = list(config.options)
     if not any(option.name == "ndots" for option in options):
-        options.append(DnsOption(name="ndots", value="5"))
+        options.append(DnsOption(name="ndots", value="5"))  # as the kubelet sets it
     return DnsConfig(nameservers=servers, searches=domains, options=options)
 
 
+def _unique(values: list[str]) -> list[str]:
+    return list(dict.fromkeys(values))
+
+
 def services_of(objects: Objects, subnet: Subnet, installation: Installation) -> list[InstalledService]:
-    """Return the services that are enabled in a Subnet. A service that has no address there is left out,
-    unless IPAM allocates that address and the Pods' variables and files do not need it.
-    """
+    """Return the services that are enabled in a Subnet, and whose configuration its Pods can be given."""
     enabled = _enabled(objects, subnet, installation)
-    return [
-        service
-        for service in enabled
-        if _address(subnet, service) or (service.offset is None and not _needs_address(service, enabled))
-    ]
+    usable = []
+    for service in enabled:
+        if _address(subnet, service):
+            usable.append(service)
+        elif service.offset is None and not _needs_address(service, enabled):
+            # IPAM will allocate its address, which the Pods' variables and files do not contain.
+            usable.append(service)
+    return usable
 
 
 def missing_address(objects: Objects, pod: Pod, installation: Installation) -> str:
@@ -137,14 +158,17 @@ def missing_address(objects: Objects, pod: Pod, installation: Installation) -> s
 
     The address cannot be added to the Pod's spec later.
     """
-    if all(each.offset is not None for each in installation.services) or _MIRROR in pod.metadata.annotations:
+    uses_ipam = any(service.offset is None for service in installation.services)
+    if not uses_ipam or _MIRROR in pod.metadata.annotations:
         return ""
     subnet = subnet_of(objects, with_subnet(objects, pod))
     if subnet is None:
         return ""
+
     enabled = _enabled(objects, subnet, installation)
     for service in enabled:
-        if service.offset is None and not _address(subnet, service) and _needs_address(service, enabled):
+        waits_for_ipam = service.offset is None and not _address(subnet, service)
+        if waits_for_ipam and _needs_address(service, enabled):
             cause = f"its variables or files need the address of service {service.name}"
             return f"{pod}: {cause}, and {subnet} has none yet (try again when the Subnet is ready)"
     return ""
@@ -152,12 +176,13 @@ def missing_address(objects: Objects, pod: Pod, installation: Installation) -> s
 
 def _enabled(objects: Objects, subnet: Subnet, installation: Installation) -> list[InstalledService]:
     vpc = objects.get(Vpc, subnet.spec.vpc)
-    return list(installation.enabled(*(each.spec.virtual_services for each in (vpc, subnet) if each)))
+    settings = [level.spec.virtual_services for level in (vpc, subnet) if level]
+    return list(installation.enabled(*settings))
 
 
 def _needs_address(service: InstalledService, enabled: list[InstalledService]) -> bool:
     texts = [*service.pod_env.values(), service.pod_file.text if service.pod_file else ""]
-    has_proxy = any(each.pod_env.keys() & _NO_PROXY for each in enabled)
+    has_proxy = any(other.pod_env.keys() & _NO_PROXY for other in enabled)
     return has_proxy or any("{address}" in text for text in texts)
 
 
@@ -179,12 +204,16 @@ def _unproxied(
     `services` except DNS and NTP, and the link-local addresses of all the others. They are listed one by one
     in `no_proxy`, because many clients ignore CIDRs there.
     """
-    others = [each for each in services if each is not proxy]
-    found = [_address(subnet, each) for each in others if each.offset not in (addressing.DNS, addressing.NTP)]
-    found += [
-        str(installation.link_local[each.name]) for each in others if each.name in installation.link_local
-    ]
-    return list(dict.fromkeys(found))
+    others = [service for service in services if service is not proxy]
+
+    addresses = []
+    for service in others:
+        if service.offset not in (addressing.DNS, addressing.NTP):
+            addresses.append(_address(subnet, service))
+    for service in others:
+        if service.name in installation.link_local:
+            addresses.append(str(installation.link_local[service.name]))
+    return _unique(addresses)
 
 
 def is_injected(variable: EnvVar, ours: Collection[tuple[str, str]]) -> bool:
@@ -197,11 +226,14 @@ def is_injected(variable: EnvVar, ours: Collection[tuple[str, str]]) -> bool:
         return True
     if variable.name not in _NO_PROXY:
         return False
-    text = variable.value or ""
-    return any(
-        name == variable.name and text.startswith(value) and _ADDRESS_LIST.fullmatch(text, len(value))
-        for name, value in ours
-    )
+
+    actual = variable.value or ""
+    for name, injected in ours:
+        if name == variable.name and actual.startswith(injected):
+            appended = actual.removeprefix(injected)
+            if _ADDRESS_LIST.fullmatch(appended):
+                return True
+    return False
 
 
 def _with_env(spec: PodSpec, env: Mapping[str, str]) -> PodSpec:
@@ -217,10 +249,12 @@ def _with_env(spec: PodSpec, env: Mapping[str, str]) -> PodSpec:
             return container
         return container.model_copy(update={"env": [*added, *container.env]})
 
-    changed = {
-        field: list(map(extended, getattr(spec, field))) for field in ("init_containers", "containers")
-    }
-    return spec.model_copy(update={field: found for field, found in changed.items() if found})
+    update = {}
+    if spec.init_containers:
+        update["init_containers"] = [extended(container) for container in spec.init_containers]
+    if spec.containers:
+        update["containers"] = [extended(container) for container in spec.containers]
+    return spec.model_copy(update=update)
 
 
 def _address(subnet: Subnet, service: InstalledService) -> str:
@@ -245,10 +279,14 @@ def resolv_conf(pod: Pod, cluster_dns: IPv4Address) -> str:
         if pod.subnet != DEFAULT_SUBNET or pod.spec.host_network or policy not in CLUSTER_FIRST:
             return ""
         config = cluster_first(pod, str(cluster_dns), CLUSTER_DOMAIN)
-    options = [o.name if o.value is None else f"{o.name}:{o.value}" for o in config.options]
+
     lines = [f"nameserver {server}" for server in config.nameservers[:_MAX_NAMESERVERS]]
     if config.searches:
         lines.append(f"search {' '.join(config.searches)}")
-    if options:
+    if config.options:
+        options = [
+            option.name if option.value is None else f"{option.name}:{option.value}"
+            for option in config.options
+        ]
         lines.append(f"options {' '.join(options)}")
     return "\n".join(lines) + "\n"
