@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from juneau.control.api.resources import GROUP, Resource
@@ -43,6 +45,18 @@ class Selector(NamedTuple):
             values = ",".join(sorted(self.labels))
             found["labelSelector"] = f"{VPC_LABEL} in ({values})" if values else f"!{VPC_LABEL}"
         return found
+
+    @classmethod
+    def from_query(cls, query: Mapping[str, str]) -> Selector:
+        """The reverse of `query`. Other selectors are ignored."""
+        on_node = re.fullmatch(r"spec\.nodeName=([\w.-]+)", query.get("fieldSelector", ""))
+        node = on_node[1] if on_node else ""
+
+        by_label = query.get("labelSelector", "")
+        if by_label == f"!{VPC_LABEL}":
+            return cls(node, frozenset())
+        in_vpcs = re.fullmatch(rf"{re.escape(VPC_LABEL)} in \(([\w.,-]+)\)", by_label)
+        return cls(node, frozenset(in_vpcs[1].split(",")) if in_vpcs else None)
 
 
 EVERYTHING: Final = Selector()

@@ -1,7 +1,7 @@
 """Serves an embedded store as a Kubernetes API server would.
 
-Not supported: PATCH, except the server-side apply of controllers; label selectors, and field selectors other
-than `metadata.name` and `metadata.namespace`.
+Not supported: PATCH, except the server-side apply of controllers; selectors, except those of a node's watches
+and the fields `metadata.name` and `metadata.namespace`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,17 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from juneau.control.api.admission import Refusal
-from juneau.control.api.resources import LAB_KINDS, R, Resource, Secret
+from juneau.control.api.resources import (
+    LAB_KINDS,
+    NetworkEndpoint,
+    NetworkInterface,
+    Pod,
+    R,
+    Resource,
+    Secret,
+    ServiceNATAttachment,
+)
+from juneau.control.api.watch_selectors import Selector
 from juneau.control.store import paths
 from juneau.control.store.api_requests import APPLY
 from juneau.control.store.client import invalid_fields
@@ -121,10 +131,14 @@ class _Collection(Generic[R]):
         return _response(self._encoder(request)(await self._store.get(self._kind, *_names(request))))
 
     async def _read_many(self, request: web.Request) -> web.StreamResponse:
-        selected = _selector(request)
+        of_node = Selector.from_query(request.query)
+        if self._kind not in (Pod, NetworkInterface, NetworkEndpoint, ServiceNATAttachment):
+            of_node = of_node._replace(node="")  # no other kind has spec.nodeName
+        selected = _selector(request, of_node)
+
         if request.query.get("watch", "0") not in ("0", "false"):
-            return await self._watch(request, selected)
-        listing = await self._store.list(self._kind)
+            return await self._watch(request, selected, of_node)
+        listing = await self._store.list(self._kind, of_node)
         found = sorted((r for r in listing.items if selected(r)), key=lambda r: r.key)
         version = str(listing.resource_version)
         if _wants_table(request):
@@ -136,14 +150,16 @@ class _Collection(Generic[R]):
         }
         return _response(_json(head)[:-1] + b',"items":[' + b",".join(map(self._encoded, found)) + b"]}")
 
-    async def _watch(self, request: web.Request, selected: Callable[[Resource], bool]) -> web.StreamResponse:
+    async def _watch(
+        self, request: web.Request, selected: Callable[[Resource], bool], of_node: Selector
+    ) -> web.StreamResponse:
         version = int(request.query.get("resourceVersion") or 0)
         bookmarks = request.query.get("allowWatchBookmarks") == "true"
         encode = self._encoder(request)
         response = web.StreamResponse(headers={"Content-Type": "application/json"})
         try:
             await response.prepare(request)
-            async with aclosing(self._store.watch(self._kind, version)) as events:
+            async with aclosing(self._store.watch(self._kind, version, of_node)) as events:
                 async for event in events:
                     if event.resource is None:
                         if bookmarks:
@@ -286,18 +302,23 @@ def _names(request: web.Request) -> tuple[str, str]:
     return request.match_info["name"], request.match_info.get("namespace", "")
 
 
-def _selector(request: web.Request) -> Callable[[Resource], bool]:
+def _selector(request: web.Request, of_node: Selector) -> Callable[[Resource], bool]:
     """Return a predicate for the namespace and field selector of the request. Raise Refused for a label
     selector, and BadRequest for a field other than `metadata.name` and `metadata.namespace`.
+
+    `of_node` has the selectors of the request that the store applies itself.
     """
+    applied = of_node.query()
+    query = {name: value for name, value in request.query.items() if name not in applied}
+
     wanted = dict(request.match_info)
-    for term in filter(None, request.query.get("fieldSelector", "").split(",")):
+    for term in filter(None, query.get("fieldSelector", "").split(",")):
         field, _, value = term.partition("=")
         if field not in ("metadata.name", "metadata.namespace"):
             supported = "only metadata.name and metadata.namespace are supported"
             raise BadRequest(f"fieldSelector {term}: {supported}")
         wanted[field.removeprefix("metadata.")] = value.removeprefix("=")
-    if request.query.get("labelSelector"):
+    if query.get("labelSelector"):
         raise Refused("labelSelector is not supported")
     return lambda resource: all(getattr(resource, field) == value for field, value in wanted.items())
 
