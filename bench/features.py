@@ -27,6 +27,8 @@ FEATURES: Final = {
     "endpoint": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
     "callers": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
     "gateway": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
+    "egress_address": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
+    "egress_failover": Feature("reference/networks.md"),
     "domains": Feature("reference/networks.md"),
     "policy": Feature("reference/network-policy.md"),
     "flow_log": Feature("reference/monitoring.md", ("--rounds=30",)),

@@ -20,6 +20,7 @@
 #include "lib/arp.h"
 #include "lib/callers.h"
 #include "lib/conntrack.h"
+#include "lib/egress_relay.h"
 #include "lib/kernel_conntrack_sweep.h"
 #include "lib/service_nat.h"
 #include "lib/frame_actions.h"
@@ -47,6 +48,8 @@ static __always_inline int by_route(struct __sk_buff *skb, const struct nic_valu
 		return drop(DROP_MALFORMED);
 	if (!nic->is_host && !same_mac(destination_mac(ip), subnet->gateway_mac)) /* inside the Subnet */
 		return dst == subnet->nat_ip ? drop_without_flow(packet) : to_other_pod(skb, nic, packet, 0, dst);
+	if (nic->is_host && is_egress_source(bpf_ntohl(dst)))
+		return relay_reply(skb, packet);
 
 	route = find_port_route(subnet, dst, packet->dst_port, packet->proto);
 	provider = provider_for(nic, dst, &route);
@@ -151,6 +154,8 @@ int node_ingress(struct __sk_buff *skb)
 
 	if (bpf_skb_get_tunnel_key(skb, (void *)&vxlan, sizeof(vxlan), 0))
 		return drop(DROP_UNKNOWN_NODE);
+	if (vxlan.subnet_id == EGRESS_VNI && skb->protocol == bpf_htons(ETH_P_IP))
+		return from_egress_tunnel(skb, vxlan.node);
 	if (!node_map.lookup(&vxlan.node))
 		return drop(DROP_UNKNOWN_NODE);
 	if (skb->protocol != bpf_htons(ETH_P_IP))
@@ -188,7 +193,7 @@ GLOBAL int expire_flow(const struct endpoint_flow_key *candidate, __u64 now)
 		return 0;
 	key = *candidate;
 	flow = endpoint_flow_map.lookup(&key);
-	if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !nic_of(key.ifindex)))
+	if (flow && (is_expired(flow->state, key.proto, flow->last_seen_ns, now) || !has_client(&key, flow)))
 		remove_flow(&key, flow);
 	return 0;
 }

@@ -144,6 +144,11 @@ enum route_type {
 	ROUTE_GATEWAY = 8, /* egress from the cluster, through a NATGateway */
 	ROUTE_BALANCER = 9, /* only in balancer_route_map: to a node port of the VPC, which is the target */
 	ROUTE_BY_NAME = 10, /* only in gateway_map: allowed with a name grant */
+	/* Only in gateway_map: as GATEWAY and BY_NAME, with an egress address as the target. They are types of their own, so
+	 * that the program of an earlier release fails closed.
+	 */
+	ROUTE_FROM_ADDRESS = 11,
+	ROUTE_BY_NAME_FROM_ADDRESS = 12,
 };
 
 struct route_value {
@@ -172,6 +177,21 @@ struct balancer_route_key {
  */
 #define GATEWAY_NEVER 0 /* the table that applies to all gateways */
 #define GATEWAY_SOURCE 0xa9fe4d04 /* 169.254.77.4: the source of their packets to the node's kernel */
+
+/* Egress addresses: see egress_tunnel.h and egress_relay.h. */
+#define EGRESS_VNI 0 /* no Subnet has it */
+#define EGRESS_FIRST_SOURCE 0xa9fe4d80 /* 169.254.77.128 */
+#define EGRESS_SOURCES 128
+#define EGRESS_MARK 0x10
+
+/* egress_map: the egress addresses of all VPCs. The key is the address. All addresses here are in host order. */
+struct egress_value {
+	__u32 vpc_tag[2]; /* identifies the VPC between nodes */
+	__u32 vpc_id;
+	__u32 source; /* the link-local address that this node SNATs to the egress address */
+	__u32 own_node; /* this node's InternalIP */
+	__u32 vxlan_ifindex;
+};
 
 /* virtual_service_map: an entry for each service, and one with dst_port 0 and proto 0 for each VIP. The VIP's
  * entry applies to packets that match no service: ICMP, closed ports and fragments.
@@ -506,6 +526,7 @@ struct packet {
 };
 
 #define FROM_NODE 0x80000000u
+#define FROM_EGRESS_TUNNEL 0xc0000000u
 
 /* fragment_map, LRU: the ports of a fragmented packet, which only its first fragment has. */
 struct fragment_key {
@@ -973,6 +994,7 @@ enum plane_counter {
 	DROP_NO_CALLER_ADDRESS = 63, /* the Service wants one, and the client's VPC, node or Pod has none */
 	DROP_VPC_BANDWIDTH = 64,
 	DROP_POD_BANDWIDTH = 65,
+	DROP_EGRESS_ADDRESS = 66, /* this node does not know it as an address of the packet's VPC */
 	PLANE_COUNTERS = 128, /* the size of the array */
 };
 

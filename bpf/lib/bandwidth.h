@@ -139,12 +139,18 @@ static __always_inline int police(struct __sk_buff *skb, __u32 vpc_id, __u32 ifi
 	return config && may_be_limited(config, vpc_id) ? charge_bandwidth(skb, vpc_id, ifindex, direction) : 0;
 }
 
+/* Charge a packet that this node only forwards, and that so crosses its link twice. Returns 0, or the drop reason. */
+static __always_inline int charge_forwarded(struct __sk_buff *skb, __u32 vpc_id)
+{
+	int problem = charge_bandwidth(skb, vpc_id, NO_POD, LINK_INGRESS);
+
+	return problem ? problem : charge_bandwidth(skb, vpc_id, NO_POD, LINK_EGRESS);
+}
+
 /* Police a packet of a flow, whose client has the interface `client`. Returns 0, or the drop reason. */
 static __always_inline int police_flow(struct __sk_buff *skb, const struct plane_config *config, __u32 client,
 				       const struct endpoint_flow *flow, int is_reply)
 {
-	int problem;
-
 	/* The client is a Pod of this node. */
 	if (flow->vpc_id != JUNEAU_DEFAULT_VPC) {
 		if (!may_be_limited(config, flow->vpc_id))
@@ -159,10 +165,7 @@ static __always_inline int police_flow(struct __sk_buff *skb, const struct plane
 		return 0;
 	if (!flow->backend_node)
 		return charge_bandwidth(skb, flow->backend_vpc_id, flow->backend_ifindex, is_reply ? LINK_EGRESS : LINK_INGRESS);
-
-	/* This node only forwards the packet, which crosses its link twice. */
-	problem = charge_bandwidth(skb, flow->backend_vpc_id, NO_POD, LINK_INGRESS);
-	return problem ? problem : charge_bandwidth(skb, flow->backend_vpc_id, NO_POD, LINK_EGRESS);
+	return charge_forwarded(skb, flow->backend_vpc_id);
 }
 
 #endif

@@ -7,6 +7,7 @@
 #ifndef JUNEAU_KERNEL_CONNTRACK_QUOTA_H
 #define JUNEAU_KERNEL_CONNTRACK_QUOTA_H
 
+#include "egress_tunnel.h"
 #include "maps.h"
 #include "flow_table_quota.h"
 
@@ -18,6 +19,8 @@ static __always_inline int is_ingress(const struct endpoint_flow *flow)
 static __always_inline int is_charged(const struct nic_value *client, const struct endpoint_flow *flow,
 				      const struct plane_config *config)
 {
+	if (is_tunnelled(flow)) /* only the holder's kernel tracks it */
+		return 0;
 	return config->max_conntrack && (client->is_host || !is_ingress(flow));
 }
 

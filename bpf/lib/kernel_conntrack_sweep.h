@@ -6,6 +6,7 @@
 #define JUNEAU_KERNEL_CONNTRACK_SWEEP_H
 
 #include "conntrack.h"
+#include "egress_relay.h"
 #include "service_nat.h"
 #include "maps.h"
 #include "kernel_conntrack_quota.h"
@@ -48,6 +49,8 @@ static __always_inline struct endpoint_flow *flow_with_tuple(const struct conntr
 /* As `check_flow`, but without a packet: it records no denial, and leaves the flow's state as it is. */
 static __always_inline int is_permitted(const struct endpoint_flow_key *key, struct endpoint_flow *flow)
 {
+	if (is_egress_source(key->ifindex)) /* the Pod's node checks it */
+		return 1;
 	return is_routed(key, flow) && !decide_service_egress(key, flow, 1);
 }
 
@@ -63,9 +66,8 @@ static __always_inline int has_ended(struct conntrack_key *tuple, const struct p
 	struct endpoint_flow_key key = {};
 	struct endpoint_flow *flow = flow_with_tuple(tuple, &key, config);
 	__u64 now = bpf_ktime_get_ns();
-	__u32 client = key.ifindex;
 
-	if (flow && !is_expired(flow->state, key.proto, flow->last_seen_ns, now) && nic_map.lookup(&client)) {
+	if (flow && !is_expired(flow->state, key.proto, flow->last_seen_ns, now) && has_client(&key, flow)) {
 		if (!entry) { /* the flow was opened by a juneau version without this quota */
 			charge_conntrack(&key, flow);
 			return 0;

@@ -5,6 +5,7 @@
 
 #include "callers.h"
 #include "conntrack.h"
+#include "egress_tunnel.h"
 #include "maps.h"
 #include "routes.h"
 
@@ -223,7 +224,7 @@ static __always_inline int resolve_backend(struct endpoint_flow *flow, const str
 	struct arp_value *pod;
 
 	if (!subnet)
-		return 0;
+		return is_tunnelled(barrier_ptr(flow)) ? resolve_holder(flow) : 0;
 	__builtin_memcpy(flow->backend_ether + JUNEAU_MAC_LEN, subnet->gateway_mac, JUNEAU_MAC_LEN);
 	if (flow->backend_vpc_id == JUNEAU_DEFAULT_VPC) {
 		__builtin_memcpy(flow->backend_ether, config->host_mac, JUNEAU_MAC_LEN);

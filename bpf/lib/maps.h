@@ -34,6 +34,7 @@ PINNED("hash", __u32, struct node_value, node_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct route_key, struct route_value, route_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct route_key, struct route_value, transit_map, BPF_F_NO_PREALLOC);
 PINNED("lpm_trie", struct route_key, struct route_value, gateway_map, BPF_F_NO_PREALLOC);
+PINNED("hash", __u32, struct egress_value, egress_map, BPF_F_NO_PREALLOC);
 PINNED("hash", struct balancer_route_key, struct route_value, balancer_route_map, BPF_F_NO_PREALLOC);
 PINNED("percpu_hash", __u32, struct endpoint_stats, gateway_stats_map, BPF_F_NO_PREALLOC);
 

@@ -8,6 +8,9 @@
  * gateway_map holds tables of destinations, in which ROUTE_GATEWAY means allowed. A destination must be allowed in the
  * table of its gateway, and in GATEWAY_NEVER. A destination without an entry is denied, so a table that is not written
  * yet fails closed. A gateway with allowedDomains has ROUTE_BY_NAME instead, which also needs a grant: name_grants.h.
+ *
+ * A gateway with an egress address sends to the node that has it instead: egress_tunnel.h. The address is in the entry that
+ * allows the destination, so no packet is allowed without it.
  */
 #ifndef JUNEAU_NAT_GATEWAY_H
 #define JUNEAU_NAT_GATEWAY_H
@@ -17,25 +20,32 @@
 #include "name_grants.h"
 #include "packet.h"
 
-/* Returns 0 if a table of gateway_map allows `dst`, or else the drop reason: `closed` if an entry denies it. */
-static __always_inline int check_in_table(__u32 table_id, __be32 dst, int closed)
+static __always_inline struct route_value *find_destination(__u32 table_id, __be32 dst)
 {
 	struct route_key to = {.prefix_len = 64, .table_id = table_id, .dst = dst};
-	struct route_value *found = gateway_map.lookup(&to);
 
-	if (!found)
-		return DROP_GATEWAY_NOT_READY;
-	if (found->type == ROUTE_BY_NAME)
-		return DROP_GATEWAY_DOMAIN;
-	return found->type == ROUTE_GATEWAY ? 0 : closed;
+	return gateway_map.lookup(&to);
 }
 
-/* Returns 0 if the gateway allows `dst`, or else the drop reason. A name can override only DROP_GATEWAY_DOMAIN. */
-static __always_inline int check_destination(__u32 gateway, __be32 dst)
+/* Returns 0 if the gateway allows `dst`, or else the drop reason. A name can override only DROP_GATEWAY_DOMAIN. `address` is
+ * set to the gateway's egress address, or to 0 for that of the node.
+ */
+static __always_inline int check_destination(__u32 gateway, __be32 dst, __u32 *address)
 {
-	int problem = check_in_table(GATEWAY_NEVER, dst, DROP_GATEWAY_FORBIDDEN);
+	struct route_value *entry = find_destination(GATEWAY_NEVER, dst);
 
-	return problem ? problem : check_in_table(gateway, dst, DROP_GATEWAY_PRIVATE);
+	if (!entry)
+		return DROP_GATEWAY_NOT_READY;
+	if (entry->type != ROUTE_GATEWAY)
+		return DROP_GATEWAY_FORBIDDEN;
+
+	entry = find_destination(gateway, dst);
+	if (!entry)
+		return DROP_GATEWAY_NOT_READY;
+	*address = entry->target;
+	if (entry->type == ROUTE_BY_NAME || entry->type == ROUTE_BY_NAME_FROM_ADDRESS)
+		return DROP_GATEWAY_DOMAIN;
+	return entry->type == ROUTE_GATEWAY || entry->type == ROUTE_FROM_ADDRESS ? 0 : DROP_GATEWAY_PRIVATE;
 }
 
 /* As `gateway_rule_id` in juneau/model/name_grants.py. An echo request has the port 0, which no rule has. */
@@ -77,7 +87,7 @@ static __always_inline int check_grant(struct endpoint_flow *flow)
 static __always_inline int target_gateway(const struct packet *packet, struct endpoint_flow *flow, __u32 gateway,
 				       const struct plane_config *config)
 {
-	int problem = check_destination(gateway, packet->dst);
+	int problem = check_destination(gateway, packet->dst, &barrier_ptr(flow)->backend_node);
 	struct nic_value *host;
 
 	flow->gateway = gateway;
@@ -101,7 +111,7 @@ static __always_inline int target_gateway(const struct packet *packet, struct en
 		return DROP_GATEWAY_NOT_READY;
 	flow->name = name_id(flow->vpc_id, packet->dst);
 	flow->backend_vpc_id = JUNEAU_DEFAULT_VPC;
-	flow->backend_subnet_id = host->subnet_id;
+	flow->backend_subnet_id = barrier_ptr(flow)->backend_node ? EGRESS_VNI : host->subnet_id;
 	flow->nat_ip = bpf_htonl(GATEWAY_SOURCE);
 	return 0;
 }
@@ -116,12 +126,15 @@ static __always_inline int is_denied_destination(int reason)
 /* Whether the client still has an egress route to the flow's server, possibly through another gateway. */
 static __always_inline int has_egress_route(struct endpoint_flow *flow, const struct route_value *route)
 {
+	__u32 address = 0;
 	int problem;
 
 	if (route->type != ROUTE_GATEWAY)
 		return 0;
 	flow->gateway = route->target;
-	problem = check_destination(flow->gateway, flow->backend_ip);
+	problem = check_destination(flow->gateway, flow->backend_ip, &address);
+	if (address != flow->backend_node) /* the server knows the flow by its source */
+		return 0;
 	return problem == DROP_GATEWAY_DOMAIN ? has_listed_pattern(flow) : !problem;
 }
 

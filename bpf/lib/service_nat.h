@@ -158,7 +158,7 @@ GLOBAL int prepare_flow(const struct nic_value *nic, const struct subnet_value *
 	if (is_at_limit(account_of(flow), config))
 		return DROP_TOO_MANY_FLOWS;
 	if (!resolve_backend(flow, config))
-		return DROP_NO_BACKEND_LINK;
+		return is_tunnelled(barrier_ptr(flow)) ? DROP_EGRESS_ADDRESS : DROP_NO_BACKEND_LINK;
 	problem = check_service_egress(key, flow);
 	return problem ? problem : use_caller_address(flow, key->ifindex);
 }
@@ -231,6 +231,8 @@ GLOBAL int to_backend(struct __sk_buff *skb, const struct packet *packet, const 
 	translate(skb, ip, packet, &to, flow->backend_ether, config);
 	if (flow->backend_ifindex == config->host_ifindex)
 		return to_host(skb, config, PASS_TO_BACKEND);
+	if (is_tunnelled(flow))
+		return to_holder(skb, flow->backend_node);
 	return to_neighbour(skb, flow->backend_subnet_id, flow->backend_ifindex, flow->backend_node, PASS_TO_BACKEND);
 }
 

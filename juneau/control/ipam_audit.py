@@ -183,6 +183,7 @@ def _of_networks(objects: Objects) -> Iterator[_Use]:
     for gateway in objects.all(NATGateway):
         yield _Use(gateway, "status.tableID", str(gateway.status.table_id), "tableID")
         yield _Use(gateway, "status.domainTableID", str(gateway.status.domain_table_id), "tableID")
+        yield _Use(gateway, "status.egressTableID", str(gateway.status.egress_table_id), "tableID")
     for transit in objects.all(TransitGatewayRouteTable):
         yield _Use(transit, "status.tableID", str(transit.status.table_id), "tableID of TransitGateways")
 

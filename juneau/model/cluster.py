@@ -77,6 +77,8 @@ class Vpc:
     """The uid that the VPC had before it was first restored from a backup, or "" if it never was."""
     bandwidth: Bandwidth = UNLIMITED
     """The limits on the VPC's traffic across each node's link."""
+    egress_addresses: tuple[IPv4Address, ...] = ()
+    """The source addresses that the operator has assigned to this VPC's NATGateways."""
 
     @property
     def storage_key(self) -> str:

@@ -11,6 +11,7 @@ from enum import Enum
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple
 
+from juneau.model import egress_addresses
 from juneau.model.addressing import METADATA
 from juneau.model.cluster import (
     DEFAULT_SUBNET,
@@ -73,8 +74,8 @@ def is_known(view: ClusterView) -> bool:
 
 def ranges(view: ClusterView) -> Iterator[BlockedCidr]:
     """Yield the CIDRs that are blocked whatever the settings say: `SPECIAL`, the API server's addresses, the
-    Pod and Service ranges, and the endpoint pool of Vpc `default`. They may overlap. The addresses of nodes
-    are always blocked too, but are not yielded.
+    Pod and Service ranges, egress addresses, and the endpoint pool of Vpc `default`. They may overlap. The
+    addresses of nodes are always blocked too, but are not yielded.
     """
     yield from _before_nodes(view)
     yield from _ranges(view)
@@ -85,6 +86,8 @@ def depends_on(item: object) -> bool:
     which addresses are blocked.
     """
     match item:
+        case Vpc() if item.egress_addresses:
+            return True
         case Vpc() | RouteTable():
             return item.name == DEFAULT_VPC
         case Subnet():
@@ -166,3 +169,5 @@ def _ranges(view: ClusterView) -> Iterator[BlockedCidr]:
     vpc = view.vpcs.get(DEFAULT_VPC)
     if vpc:  # every node routes it, and it forwards to other tenants
         yield from (BlockedCidr(cidr, AddressOwner.POOL) for cidr in vpc.endpoint_pool)
+    for address in egress_addresses.listed(view):  # a node has it, and it is the end of a tunnel
+        yield BlockedCidr(IPv4Network(address), AddressOwner.NODE)

@@ -28,6 +28,7 @@ from juneau.node.linux.host_link import HostLink
 from juneau.node.node import Node
 from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.sync import ingress_guard
+from juneau.node.sync.egress_holder import EgressHolder
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.daemon.supervisor import Workers
 from juneau.node.workers.settings import WorkerSettings
@@ -97,6 +98,7 @@ class Daemon:
         self._guarding: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._flow_log: asyncio.Task[None] | None = None
+        self._holding: asyncio.Task[None] | None = None
 
     async def prefetch(self) -> None:
         """Read the cluster's objects before `start`, while another daemon still has the node."""
@@ -151,6 +153,7 @@ class Daemon:
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
         self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
         self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
+        self._holding = asyncio.create_task(EgressHolder(self.node).run(), name="observe egress addresses")
 
         workers = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(
@@ -231,7 +234,11 @@ class Daemon:
 
     async def wait(self) -> None:
         """Wait until a background task, such as the reconciler, fails. That is a defect: raise its error."""
-        tasks = [task for task in (self._reconciling, self._guarding, self._sweeping, self._flow_log) if task]
+        tasks = [
+            task
+            for task in (self._reconciling, self._guarding, self._sweeping, self._flow_log, self._holding)
+            if task
+        ]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
 
@@ -243,7 +250,9 @@ class Daemon:
         """
         if self._cni is not None:
             await attempt("stop the CNI server", self._cni.stop())
-        for task in filter(None, (self._reconciling, self._guarding, self._sweeping, self._flow_log)):
+        for task in filter(
+            None, (self._reconciling, self._guarding, self._sweeping, self._flow_log, self._holding)
+        ):
             task.cancel()
             await asyncio.wait([task])
         if self._control is not None:

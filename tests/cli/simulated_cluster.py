@@ -107,6 +107,8 @@ class SimulatedCluster(Cluster):
         """Our own Pods that are not ready: `controller`, `webhook`, and the names of nodes."""
         self.disconnected: set[str] = set()
         """Pods that have lost their interface."""
+        self.addresses = {node: {address: "eth0"} for node, address in NODES.items()}
+        """For each node, the interface of each of its addresses."""
         self.view_age_s = 0
         self.has_host_link = False
         """Nodes have `juneau0`, the interface between the packet plane and the host network."""
@@ -212,6 +214,8 @@ class SimulatedCluster(Cluster):
                 yield ours("NetworkEndpoint", "", **given, hostInterface="jc0") | {"metadata": metadata}
 
     def ask_many(self, node: str, path: str, queries: Sequence[dict[str, str]]) -> Any:
+        if path == "addresses":
+            return [self.addresses[node]]
         if path == "applied":  # tests/control/test_convergence.py has nodes that keep running
             return [[]]
         try:

@@ -1,10 +1,15 @@
 """A NATGateway beside a real kube-proxy: egress reaches external servers, and nothing in the cluster."""
 
 import json
+import shlex
+import subprocess
+from ipaddress import IPv4Address
 
 import pytest
 
+from tests.doc_blocks import block
 from tests.e2e import external_server
+from tests.e2e.faults import plugin
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.tenants import BLUE, NAMESPACE, juneau, run, wait_ready
 from tests.waiting import wait_until
@@ -16,6 +21,7 @@ METADATA = "169.254.169.254"
 EXTERNAL, BALANCER = "198.51.100.80", "198.51.100.81"
 """Of a Service of ordinary Pods."""
 CLIENT = "blue1"
+GUIDE = "docs/operate/egress-address.md"
 
 
 @pytest.fixture(scope="module")
@@ -97,3 +103,51 @@ def test_each_address_of_the_cluster_is_refused_and_counted(opened):
         before = drops(reason)
         assert "succeeded" not in run(opened, CLIENT, "nc", "-zv", "-w1", host, str(port), check=False)
         assert drops(reason) > before, host
+
+
+def alert_is(cluster, folder, expected):
+    """Evaluate the guide's alert with Prometheus' own engine, on the nodes' present metrics."""
+    series = []
+    for node in cluster.nodes:
+        metrics = node.run("curl", "-s", f"http://{address_of(cluster, node)}:9477/metrics").stdout
+        for line in metrics.splitlines():
+            if line.startswith("juneau_egress_address_held{"):
+                name, value = line.replace("}", f',instance="{node.name}"}}').split()
+                series.append({"series": name, "values": value})
+
+    query = {"expr": block(GUIDE, "alert", "promql"), "eval_time": "0m", "exp_samples": expected}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
+    (folder / "alert.yaml").write_text(json.dumps({"tests": [test]}))
+    return subprocess.run(["promtool", "test", "rules", folder / "alert.yaml"], check=False).returncode == 0
+
+
+def test_the_guide_to_egress_addresses(opened, tmp_path):
+    holder = opened.nodes[1]
+    address = str(IPv4Address(address_of(opened, holder)) + 100)
+
+    def commands(marker):
+        return map(shlex.split, block(GUIDE, marker, "sh").replace("192.0.2.50", address).splitlines())
+
+    [describe] = (" ".join(words[2:]) for words in commands("check"))
+    [hold] = commands("hold")
+    try:
+        printed = [opened.kubectl(*words[1:]) for words in commands("assign")]
+        assert address in printed[-1]
+        assert "no node with juneau holds" in plugin(opened, describe, 1)
+        wait_until(
+            lambda: alert_is(
+                opened, tmp_path, [{"labels": f'{{vpc="blue",address="{address}"}}', "value": 0}]
+            )
+        )
+
+        holder.run(*hold)
+        wait_until(lambda: source(opened, "blue1") == source(opened, "blue2") == address)
+        wait_until(lambda: alert_is(opened, tmp_path, []))
+        held = f"{address}, held by node {holder.name}"
+        assert held in plugin(opened, describe)
+        assert held in plugin(opened, f"trace --from {CLIENT} --to {external_server.ADDRESS}:80")
+        assert held in plugin(opened, "audit", None)
+    finally:
+        holder.run("ip", "address", "flush", "to", f"{address}/32")
+        opened.kubectl("patch", f"natgateway/{BLUE}", "--type=merge", '-p={"spec": {"egressAddress": null}}')
+        opened.kubectl("patch", f"vpc/{BLUE}", "--type=merge", '-p={"spec": {"egressAddresses": null}}')

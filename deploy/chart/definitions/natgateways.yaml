@@ -30,6 +30,9 @@ spec:
     - name: Routed
       type: string
       jsonPath: .status.conditions[?(@.type=="Routed")].status
+    - name: Address
+      type: string
+      jsonPath: .spec.egressAddress
     - name: Private
       type: string
       jsonPath: .spec.allowedPrivateCIDRs
@@ -44,8 +47,8 @@ spec:
       priority: 1
     schema:
       openAPIV3Schema:
-        description: Egress from a Vpc to servers outside the cluster, with SNAT to the address of the Pod's node.
-          The Pod's RouteTable also needs a route of type natGateway.
+        description: Egress from a Vpc to servers outside the cluster, with SNAT to the address of the Pod's node
+          or to an egress address. The Pod's RouteTable also needs a route of type natGateway.
         properties:
           apiVersion:
             type: string
@@ -87,6 +90,12 @@ spec:
                   type: string
                 maxItems: 1000
                 type: array
+              egressAddress:
+                description: 'The source address that servers see: one of the Vpc''s egressAddresses. While no node
+                  has it, nothing leaves. Default: the address of the Pod''s node.'
+                maxLength: 15
+                pattern: ^(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])(\.(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}$
+                type: string
             required:
             - vpc
             type: object
@@ -148,6 +157,12 @@ spec:
               domainTableID:
                 description: The id that replaces tableID if the gateway has allowedDomains, so that nodes of earlier
                   releases fail closed.
+                maximum: 4294967295
+                minimum: 0
+                type: integer
+              egressTableID:
+                description: The id that replaces both others if the gateway has an egressAddress, for the same
+                  reason.
                 maximum: 4294967295
                 minimum: 0
                 type: integer

@@ -127,6 +127,16 @@ spec:
                 required:
                 - cidrs
                 type: object
+              egressAddresses:
+                description: IPv4 addresses that only the NATGateways of this Vpc may use as their egressAddress.
+                  Something else, such as keepalived or a cloud, must put each on one node.
+                items:
+                  maxLength: 15
+                  pattern: ^(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])(\.(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}$
+                  type: string
+                maxItems: 8
+                type: array
+                x-kubernetes-list-type: set
               virtualServices:
                 additionalProperties:
                   type: object

@@ -18,6 +18,7 @@ from juneau.cli.kubectl import describe as objects
 from juneau.cli.kubectl import (
     describe_as_tenant,
     dns_query,
+    egress_holders,
     encryption_warning,
     node_comparison,
     pod_checks,
@@ -30,7 +31,7 @@ from juneau.cli.kubectl.sysdump import write
 from juneau.cli.kubectl.trace import Trace, cannot_send
 from juneau.cli.terminal_output import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.control.api.discovery.kind_names import UnknownKind, find_kind
-from juneau.control.api.resources import Node, Pod, Subnet, Vpc
+from juneau.control.api.resources import NATGateway, Node, Pod, Subnet, Vpc
 from juneau.control.ipam_audit import open_vpcs
 
 _FOR_KUBECTL: Final = ("kubeconfig", "context", "as")
@@ -97,8 +98,9 @@ def describe(
         fail(str(error), USAGE)
     try:
         found = cluster.find(wanted, name)
-        facts = [*objects.facts(cluster, found), *objects.notes(cluster)]
-        problems = list(objects.problems(cluster, found))
+        holders = egress_holders.of_object(cluster, found)
+        facts = [*objects.facts(cluster, found), *holders.facts, *objects.notes(cluster)]
+        problems = [*objects.problems(cluster, found), *holders.findings]
     except Forbidden:
         if wanted not in describe_as_tenant.KINDS:
             raise
@@ -177,6 +179,10 @@ def audit(
     if not no_nodes:
         compared, differences = node_comparison.compare(cluster, _chosen(cluster, nodes))
         found += differences
+    if not no_nodes and not nodes:  # only all nodes together can tell
+        holders = egress_holders.find(cluster, egress_holders.addresses_of(cluster.all(NATGateway)))
+        compared += holders.facts
+        found += holders.findings
     counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
     notes = (("note", text) for text in open_vpcs(cluster.objects))
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]

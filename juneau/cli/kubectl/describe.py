@@ -313,7 +313,8 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
         private = "".join(f", {cidr}" for cidr in gateway.spec.allowed_private_cidrs)
         domains = gateway.spec.allowed_domains
         only = "" if domains is None else f", only by spec.allowedDomains ({len(domains)})"
-        yield "nat gateway", f"{gateway.name}, to public addresses{private}{only}"
+        source = f" from {gateway.spec.egress_address}" if gateway.spec.egress_address else ""
+        yield "nat gateway", f"{gateway.name},{source} to public addresses{private}{only}"
     for zone in objects.referring(res.DNSZone, vpc):
         yield "dns zone", f"{zone.name}, {zone.spec.domain}"
 

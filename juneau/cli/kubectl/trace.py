@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from juneau.cli.kubectl import (
     dns_query,
+    egress_holders,
     object_checks,
     pod_checks,
     system_pod_checks,
@@ -230,7 +231,13 @@ class Trace:
         return [found for pod in pods if pod for found in pod_checks.disconnected(self._cluster, pod)]
 
     def _not_dropped(self, traced: dict[str, Any], *, has_port: bool) -> list[Finding]:
-        found = list(self._between_nodes(traced.get("nodes", ())))
+        egress_address = traced.get("egress_address")
+        holders = egress_holders.find(self._cluster, [egress_address] if egress_address else [])
+        self.facts += holders.facts
+
+        other_nodes = [node for node in (*traced.get("nodes", ()), *holders.nodes) if node != self._node]
+        found = holders.findings or list(self._between_nodes(other_nodes))
+
         parts = traced.get("not_traced", ["any part outside juneau: the node's daemon is too old to list it"])
         self.facts += [(_NOT_TRACED, part) for part in parts]
         is_partial = any(label in (_NOT_TRACED, "not tested") for label, _ in self.facts)

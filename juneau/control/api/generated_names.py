@@ -34,6 +34,13 @@ def claim(pool: str, owner: Key, attribute: str) -> str:
     return _join(pool, owner.kind.lower(), owner.namespace, owner.name, field)
 
 
+def rollback_guards(gateway: Key) -> tuple[str, str]:
+    """Return the names of a NATGateway's claims for `status.tableID` and for `status.domainTableID`."""
+    return claim(ROUTE_TABLE_IDS, gateway, "status.tableID"), claim(
+        ROUTE_TABLE_IDS, gateway, "status.domainTableID"
+    )
+
+
 def pod_address_field(pod: str) -> str:
     """Return `spec.attribute` of the AllocationClaim for the address that a VpcEndpoint gives to one backend
     Pod. The Pod's name is hashed, because it may be too long.

@@ -44,6 +44,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.api.resources.meta import ALLOCATED
+from juneau.control.api.resources.nat_gateway import ROLLBACK_GUARD
 from juneau.control.api.resources.vpc import AddressUsage
 from juneau.control.controllers.base import (
     WITHIN_LIMITS,
@@ -295,6 +296,10 @@ class ClaimController(Controller[AllocationClaim]):
             case _ if self._is_gone(changed.key, changed.metadata.uid):
                 owned = self.objects.owned(changed.metadata.uid)
                 yield from (each for each in owned if isinstance(each, AllocationClaim))
+                if changed.kind == "NATGateway":  # it does not own its rollback guards
+                    yield from (
+                        Key("AllocationClaim", name) for name in generated_names.rollback_guards(changed.key)
+                    )
 
     def _after_claim(self, old: AllocationClaim) -> Iterator[Key]:
         """Yield the waiting claims that may get a value now, because the claim `old` was deleted or its spec
@@ -385,7 +390,8 @@ class ClaimController(Controller[AllocationClaim]):
         misses an object that is deleted and created again while its garbage collector is disconnected.
         """
         used_by = claim.spec.resource_ref
-        if used_by.namespace:
+        is_guard = (used_by.kind, claim.spec.attribute) == ("NATGateway", ROLLBACK_GUARD)
+        if used_by.namespace or (is_guard and used_by.uid):
             return self._is_gone(used_by.key, used_by.uid)
         if used_by.kind == "VpcEndpoint" and not used_by.uid and _is_generated(claim):
             # The claim of an endpoint with a wildcard has no uid. A restored one has no lease.

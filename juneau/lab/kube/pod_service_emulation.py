@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from juneau.control.api import resources as res
-from juneau.control.api.admission import Admission, Warnings
+from juneau.control.api.admission import Admission, Refusal, Warnings
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import EndpointSlice, Key, Pod, Resource, Service
@@ -77,6 +77,9 @@ class LabAdmission(Admission):
         """
         admitted = super().__call__(objects, new, old, warnings)
         assert admitted is not None
+        if isinstance(new, res.NATGateway) and new.spec.egress_address and warnings is not None:
+            cause = "spec.egressAddress needs the nodes' overlay, so in a lab the gateway drops all packets"
+            warnings.append(Refusal(cause, "leave it out here"))
         if isinstance(admitted, Service):
             with_ports = node_port_allocator.assign(objects, admitted, old)
             return self._with_cluster_ip(objects, with_ports, old)

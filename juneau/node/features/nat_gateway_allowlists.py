@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import egress_destinations
+from juneau.model import egress_addresses, egress_destinations
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
 from juneau.model.domain_patterns import parse_with_ports
 from juneau.model.egress_destinations import AddressOwner
@@ -47,10 +47,19 @@ class Gateway:
     """Whether the gateway has `spec.allowedDomains`. It then allows only addresses that DNS has answered for
     those domains.
     """
+    address: IPv4Address | None = None
+    """The egress address, or None if servers see the address of the Pod's node."""
 
     @property
     def key(self) -> Key:
         return Key("NATGateway", self.name)
+
+    @property
+    def entry_type(self) -> RouteType:
+        """The type of the entries in gateway_map that allow a destination."""
+        if self.address:
+            return RouteType.BY_NAME_FROM_ADDRESS if self.by_name else RouteType.FROM_ADDRESS
+        return RouteType.BY_NAME if self.by_name else RouteType.GATEWAY
 
 
 _BY_ID: Final = Index(Gateway, lambda gateway: gateway.table_id)
@@ -66,9 +75,8 @@ def _gateway(gateway: res.NATGateway, _: Objects, view: ClusterView) -> Gateway 
     if not table_id:
         return None
     private = tuple(filter(view.tenancy.allows_range, gateway.spec.allowed_private_cidrs))
-    return Gateway(
-        gateway.name, gateway.spec.vpc, table_id, private, gateway.spec.allowed_domains is not None
-    )
+    by_name = gateway.spec.allowed_domains is not None
+    return Gateway(gateway.name, gateway.spec.vpc, table_id, private, by_name, gateway.spec.egress_address)
 
 
 def _names(gateway: res.NATGateway, *_: object) -> GatewayNames | None:
@@ -87,10 +95,13 @@ def _table_id(gateway: res.NATGateway) -> int:
     """Return the id of the gateway's table in gateway_map, or 0 if the gateway is being deleted or has no id
     yet.
 
-    It is also 0 after `spec.allowedDomains` was added or removed, until the controller has seen that change.
+    It is also 0 after `spec.allowedDomains` or `spec.egressAddress` was added or removed, until the
+    controller has seen that change.
     """
     if gateway.is_deleted:
         return 0
+    if gateway.spec.egress_address:
+        return gateway.status.egress_table_id
     return gateway.status.table_id if gateway.spec.allowed_domains is None else gateway.status.domain_table_id
 
 
@@ -129,8 +140,7 @@ class Gateways(Feature[int]):
         if gateway is None or not cluster.used_vpc(gateway.vpc):
             return ()
         closed = egress_destinations.closed_ranges(gateway.private)
-        allowed = RouteType.BY_NAME if gateway.by_name else RouteType.GATEWAY
-        table = _table(key, gateway.private, closed, allowed)
+        table = _table(key, gateway.private, closed, gateway.entry_type, int(gateway.address or 0))
         return MapEntry(abi.GATEWAY_STATS_MAP, abi.u32(key), COUNTERS), *table
 
     def route(self, cluster: Lookup, vpc: Vpc, route: Route) -> RouteEntry | None:
@@ -157,7 +167,8 @@ class Gateways(Feature[int]):
     def path(self, packet: TracedPacket) -> Iterator[Step]:
         gateway = _on_route(packet)
         if gateway:
-            text = f"{gateway.key}: from the address of node {packet.view.node}"
+            source = gateway.address or f"the address of node {packet.view.node}"
+            text = f"{gateway.key}: from {source}"
             name = self._resolved_name(packet) if gateway.by_name else ""
             yield Step(Stage.GATEWAY, f"{text}, to {name}" if name else text, gateway.key)
 
@@ -187,6 +198,10 @@ class Gateways(Feature[int]):
                 return Cause(text, "it needs Service default/kubernetes, and a ready Subnet default")
             case PlaneCounter.DROP_GATEWAY_NOT_READY:
                 return WRONG_MAPS
+            case PlaneCounter.DROP_EGRESS_ADDRESS:
+                return _unusable_address(
+                    packet.view, gateway, has_overlay=bool(self.plane.settings.tunnel_name)
+                )
         return None
 
 
@@ -195,6 +210,7 @@ def _table(
     opened: Iterable[IPv4Network],
     closed: Iterable[IPv4Network],
     allowed: RouteType = RouteType.GATEWAY,
+    egress_address: int = 0,
 ) -> Iterator[MapEntry]:
     """Return the entries of a gateway's table: routes of type `allowed` for the CIDRs `opened`, blackholes
     for `closed`, and a default route of type `allowed` unless either has 0.0.0.0/0.
@@ -202,17 +218,36 @@ def _table(
     The default route is last, so a half-written table fails closed.
     """
     routes = [
-        *(RouteEntry(cidr, allowed) for cidr in opened),
+        *(RouteEntry(cidr, allowed, egress_address) for cidr in opened),
         *(RouteEntry(cidr, RouteType.BLACKHOLE) for cidr in closed),
     ]
     if all(route.dst != _EVERYWHERE for route in routes):
-        routes.append(RouteEntry(_EVERYWHERE, allowed))
+        routes.append(RouteEntry(_EVERYWHERE, allowed, egress_address))
     return map_entries.of_routes(abi.GATEWAY_MAP, table_id, routes)
 
 
 def _on_route(packet: TracedPacket) -> Gateway | None:
     route = packet.route
     return packet.view.all(Gateway).get(route.target) if route and route.via == "natGateway" else None
+
+
+def egress_address_of(packet: TracedPacket) -> IPv4Address | None:
+    gateway = _on_route(packet)
+    return gateway.address if gateway else None
+
+
+def _unusable_address(view: ClusterView, gateway: Gateway, *, has_overlay: bool) -> Cause:
+    if not has_overlay:
+        text = f"the egress address of {gateway.key} needs the overlay between nodes, which a lab lacks"
+        return Cause(text, "leave spec.egressAddress out")
+
+    owner = egress_addresses.usable(view).get(gateway.address) if gateway.address else None
+    if owner is None or owner.name != gateway.vpc:
+        text = f"the egress address {gateway.address} does not belong to Vpc {gateway.vpc} alone"
+        return Cause(text, f"juneau describe natgateway {gateway.name}")
+    return Cause(
+        f"node {view.node} has not set up the egress address {gateway.address}", "see its daemon's log"
+    )
 
 
 def _not_routed(packet: TracedPacket) -> Cause | None:

@@ -32,6 +32,8 @@ from juneau.packetplane.types import HOST_LINK_ADDRESS, HOST_NAT_SOURCE
 IFNAME: Final = "juneau0"
 """The name of the link's end in the node's network namespace."""
 GATEWAY_SOURCE: Final = IPv4Address(abi.GATEWAY_SOURCE)
+EGRESS_SOURCES: Final = IPv4Network((abi.EGRESS_FIRST_SOURCE, 25))
+"""The sources of the flows that the node relays: one for each egress address."""
 _MAC: Final = Mac("02:00:a9:fe:4d:01")
 """The MAC of `juneau0`. It is fixed, because udev replaces random ones."""
 TABLE: Final = nftables.Table("ip", "juneau")

@@ -11,9 +11,10 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from juneau.model import egress_destinations
+from juneau.model import egress_addresses, egress_destinations
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Item, Machine
 from juneau.node.linux import (
+    egress_address_rules,
     host_link,
     nat_gateway_rules,
     node_address_sets,
@@ -84,6 +85,7 @@ class HostNetwork:
         """The node addresses for the nftables sets."""
         self._blocked: frozenset[IPv4Network] = frozenset()
         """The CIDRs to which NATGateway egress is blocked, in addition to the nodes' addresses."""
+        self._egress_addresses: frozenset[IPv4Address] = frozenset()
         self._has_rules = False
         """Whether the host link's nftables rules are written, with the current node addresses and the current
         CIDRs that NATGateways may not reach.
@@ -155,6 +157,8 @@ class HostNetwork:
         if view.service_cidr:
             routes += (view.service_cidr,)
         routes += (node_port_rules.RANGE,)
+        if self._egress_addresses:
+            routes += (host_link.EGRESS_SOURCES,)
         if routes != self._routed:
             self._routed = None  # after a failure, the earlier ones must not be restored
             if await asyncio.to_thread(host_link.set_routes, self._netns, routes) and routes == routed:
@@ -166,6 +170,7 @@ class HostNetwork:
         is_current = self._has_rules and blocked == self._blocked
         self._has_rules = False
         self._blocked = blocked
+        self._egress_addresses = frozenset(egress_addresses.listed(view))  # `blocked` changes with them
         if changed is None or self._nodes is None:
             self._nodes = await asyncio.to_thread(NodeSets, dict(view.machines))
             is_current = False
@@ -207,7 +212,9 @@ class HostNetwork:
         if self._link is None:
             return {}
         try:
-            return await self._in_host_netns(host_link.TABLE.counters)
+            return await self._in_host_netns(
+                lambda: host_link.TABLE.counters() | egress_address_rules.TABLE.counters()
+            )
         except OSError as error:  # the node's other counters are still of use
             log.warning("read the counters of the nftables table %s: %s", host_link.TABLE, error)
             return {}
@@ -322,9 +329,12 @@ class HostNetwork:
         settings = self._plane.settings
         if self._nodes is None:
             return host_link.RULES
-        rules = host_link.RULES + probe_routes.RULES + nat_gateway_rules.rules(self._blocked, self._nodes.all)
+        rules = host_link.RULES + probe_routes.RULES
+        rules += nat_gateway_rules.rules(self._blocked, self._nodes.all, relays=bool(self._egress_addresses))
         if settings.tunnel_name:
-            rules += underlay_firewall.rules(settings.tunnel_port, self._nodes.vxlan, underlay)
+            rules += underlay_firewall.rules(
+                settings.tunnel_port, self._nodes.vxlan, underlay, self._egress_addresses
+            )
         return rules
 
     async def _in_host_netns(self, work: Callable[[], _T]) -> _T:

@@ -14,7 +14,7 @@ import struct
 import sys
 from collections.abc import Collection, Iterator
 from ipaddress import IPv4Network
-from typing import Final
+from typing import Final, NamedTuple
 
 from juneau.linux import netlink_dumps
 
@@ -27,6 +27,7 @@ _KERNEL: Final = 2
 _GET_RULES: Final = 34
 _HEADER: Final = struct.Struct("=BB10x")  # family, length of the destination's prefix
 _FRA_DST = 1
+_FRA_SRC = 2
 _FRA_PRIORITY = 6
 _FRA_TABLE = 15
 _FRA_PROTOCOL = 21
@@ -52,8 +53,42 @@ def keep(cidrs: Collection[IPv4Network]) -> bool:
 
 def present() -> Iterator[IPv4Network]:
     """Yield the destinations that have a rule. Raises OSError."""
-    for entry in netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_RULES, _HEADER.pack(socket.AF_INET, 0), {}):
+    for entry in _all_rules():
         found = entry.attributes()
         numbers = {key: int.from_bytes(found.get(key, b""), sys.byteorder) for key in _OURS}
         if numbers == _OURS and _FRA_DST in found:
             yield IPv4Network((found[_FRA_DST], _HEADER.unpack(entry.header)[1]), strict=False)
+
+
+class Blackhole(NamedTuple):
+    """A rule that drops the packets from `source` that have the bit `mark`."""
+
+    source: IPv4Network
+    mark: int
+
+    def is_there(self) -> bool:
+        ours = {_FRA_SRC: self.source.network_address.packed, _FRA_PRIORITY: struct.pack("=I", _PRIORITY - 1)}
+        return any(ours.items() <= entry.attributes().items() for entry in _all_rules())
+
+    def set(self, *, is_wanted: bool) -> None:
+        """Add or delete the rule, if needed. Raises NetlinkError or OSError."""
+        if self.is_there() == is_wanted:
+            return
+
+        from pyroute2 import IPRoute
+
+        with IPRoute() as ipr:
+            ipr.rule(
+                "add" if is_wanted else "del",
+                action="blackhole",
+                priority=_PRIORITY - 1,
+                protocol=_KERNEL,
+                src=str(self.source.network_address),
+                src_len=self.source.prefixlen,
+                fwmark=self.mark,
+                fwmask=self.mark,
+            )
+
+
+def _all_rules() -> Iterator[netlink_dumps.Message]:
+    return netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_RULES, _HEADER.pack(socket.AF_INET, 0), {})

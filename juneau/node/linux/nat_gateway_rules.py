@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from juneau.node.linux.host_link import GATEWAY_SOURCE, IFNAME, TABLE
+from juneau.node.linux.host_link import EGRESS_SOURCES, GATEWAY_SOURCE, IFNAME, TABLE
 from juneau.node.linux.nftables import Chain, Rules
 
 COUNTERS: Final = (
@@ -21,32 +21,36 @@ COUNTERS: Final = (
     "gateway_unasked",
 )
 NODES: Final = "gateway_nodes"
-_LEAVING: Final = f"ip saddr {GATEWAY_SOURCE} iifname {IFNAME}"
+
+
+def rules(never: Iterable[IPv4Network], nodes: Iterable[IPv4Address] = (), *, relays: bool = False) -> Rules:
+    """Return the rules, which block egress to the CIDRs in `never` and to the addresses of all `nodes`.
+
+    With `relays`, they also filter the flows of egress addresses, which `egress_address_rules` SNATs.
+    """
+    to_node = []
+    forwarded = []
+    for source in (GATEWAY_SOURCE, EGRESS_SOURCES) if relays else (GATEWAY_SOURCE,):
+        leaving = f"ip saddr {source} iifname {IFNAME}"
+        to_node.append(_drop(leaving, "to_node"))
+        forwarded += [
+            _drop(f"{leaving} ct status dnat", "rewritten"),
+            _drop(f"{leaving} ip daddr @gateway_never", "never"),
+            _drop(f"{leaving} ip daddr @{NODES}", "never"),
+            _drop(f"{leaving} oifname {IFNAME}", "never"),
+            _drop(f"{leaving} ct state invalid,untracked", "invalid"),  # it would not be SNATed
+            _drop(f"ip daddr {source} ct state new,invalid,untracked", "unasked"),
+        ]
+
+    # The kernel keeps the source port if it is free, so gateways stay out of the node's own range of ports.
+    masquerade = f"ip saddr {GATEWAY_SOURCE} iifname {IFNAME} masquerade"
+    chains = (
+        Chain("gateway_input", "filter hook input priority filter", to_node),
+        Chain("gateway_forward", "filter hook forward priority filter", forwarded),
+        Chain("gateway_source", "nat hook postrouting priority srcnat - 1", [masquerade]),
+    )
+    return Rules(TABLE, chains, {NODES: frozenset(nodes)}, {"gateway_never": frozenset(never)}, COUNTERS)
 
 
 def _drop(match: str, counter: str) -> str:
     return f"{match} counter name gateway_{counter} drop"
-
-
-_CHAINS: Final = (
-    Chain("gateway_input", "filter hook input priority filter", [_drop(_LEAVING, "to_node")]),
-    Chain(
-        "gateway_forward",
-        "filter hook forward priority filter",
-        [
-            _drop(f"{_LEAVING} ct status dnat", "rewritten"),
-            _drop(f"{_LEAVING} ip daddr @gateway_never", "never"),
-            _drop(f"{_LEAVING} ip daddr @{NODES}", "never"),
-            _drop(f"{_LEAVING} oifname {IFNAME}", "never"),
-            _drop(f"{_LEAVING} ct state invalid,untracked", "invalid"),  # it would not be SNATed
-            _drop(f"ip daddr {GATEWAY_SOURCE} ct state new,invalid,untracked", "unasked"),
-        ],
-    ),
-    # The kernel keeps the source port if it is free, so gateways stay out of the node's own range of ports.
-    Chain("gateway_source", "nat hook postrouting priority srcnat - 1", [f"{_LEAVING} masquerade"]),
-)
-
-
-def rules(never: Iterable[IPv4Network], nodes: Iterable[IPv4Address] = ()) -> Rules:
-    """Return the rules, which block egress to the CIDRs in `never` and to the addresses of all `nodes`."""
-    return Rules(TABLE, _CHAINS, {NODES: frozenset(nodes)}, {"gateway_never": frozenset(never)}, COUNTERS)

@@ -104,6 +104,8 @@ class Rules:
     """The sets and maps whose elements are written separately, by netlink. Each key is `set NAME` or `map
     NAME`, and its value is the `typeof` clause. They keep their elements when the rules are written again.
     """
+    pairs: Mapping[str, Collection[tuple[IPv4Address, IPv4Address]]] = field(default_factory=dict)
+    """The sets of two concatenated addresses. An anonymous one would get the metadata that crashes nft."""
 
     def __add__(self, other: Rules) -> Rules:
         """Join rules of one table."""
@@ -111,7 +113,9 @@ class Rules:
         ranges = {**self.ranges, **other.ranges}
         chains = (*self.chains, *other.chains)
         counters = (*self.counters, *other.counters)
-        return Rules(self.table, chains, sets, ranges, counters, {**self.declared, **other.declared})
+        declared = {**self.declared, **other.declared}
+        pairs = {**self.pairs, **other.pairs}
+        return Rules(self.table, chains, sets, ranges, counters, declared, pairs)
 
     def write(self) -> None:
         """Replace these chains and sets in one transaction. Raises PlaneError.
@@ -131,13 +135,13 @@ class Rules:
 
     def are_there(self) -> bool:
         """Return whether each of `chains` has at least as many rules in the kernel as in this object, and
-        each of `sets` and `ranges` that is not empty in this object has an element in the kernel. Contents
+        each of its sets that is not empty in this object has an element in the kernel. Contents
         are not compared. Raises OSError.
         """
         found = Counter(rule.attributes()[_CHAIN_OR_SET] for rule in self.table.dump(_GET_RULES, {}))
         if any(found[netlink_dumps.text(chain.name)] < len(chain.rules) for chain in self.chains):
             return False
-        filled = [name for name, addresses in {**self.sets, **self.ranges}.items() if addresses]
+        filled = [name for name, addresses in {**self.sets, **self.ranges, **self.pairs}.items() if addresses]
         return all(self._has_elements(name) for name in filled)
 
     def _has_elements(self, name: str) -> bool:
@@ -160,9 +164,11 @@ class Rules:
             yield f"add chain {self.table} {chain.name} {{ type {chain.hook}; }}"
             yield f"flush chain {self.table} {chain.name}"
         for name, addresses in self.sets.items():
-            yield from self._set(name, "", sorted(addresses))
+            yield from self._set(name, "ip daddr", sorted(addresses))
         for name, ranges in self.ranges.items():
-            yield from self._set(name, "flags interval; ", list(collapse_addresses(ranges)))
+            yield from self._set(name, "ip daddr; flags interval", list(collapse_addresses(ranges)))
+        for name, pairs in self.pairs.items():
+            yield from self._set(name, "ip saddr . ip daddr", [f"{one} . {other}" for one, other in pairs])
         for declaration, of_type in self.declared.items():
             kind, name = declaration.split()
             yield f"add {kind} {self.table} {name} {{ {of_type}; }}"
@@ -170,8 +176,8 @@ class Rules:
         for chain in self.chains:
             yield from (f"add rule {self.table} {chain.name} {rule}" for rule in chain.rules)
 
-    def _set(self, name: str, flags: str, elements: Sequence[object]) -> Iterator[str]:
-        add = f"add set {self.table} {name} {{ typeof ip daddr; {flags}}}"
+    def _set(self, name: str, of_type: str, elements: Sequence[object]) -> Iterator[str]:
+        add = f"add set {self.table} {name} {{ typeof {of_type}; }}"
         yield from (add, f"delete set {self.table} {name}", add)  # an earlier juneau declared it with `type`
         if elements:
             yield f"add element {self.table} {name} {{ {', '.join(map(str, elements))} }}"

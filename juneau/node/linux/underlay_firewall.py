@@ -13,9 +13,12 @@ from typing import Final
 
 from juneau.node.linux import host_link, nftables
 from juneau.packetplane import PlaneError
+from juneau.packetplane.bpf.abi import EGRESS_VNI
 
 NODES: Final = "nodes"
 """The nftables set of the nodes' VXLAN addresses."""
+_VNI: Final = "@th,96,24"
+"""The VNI of a VXLAN packet: its offset from the UDP header, and its length, in bits."""
 _LOOPBACK: Final = 1
 _FIB_MATCH: Final = 0x2000
 """RTM_F_FIB_MATCH: return the whole route, with all its next hops."""
@@ -47,7 +50,12 @@ def interfaces_to(nodes: Iterable[IPv4Address]) -> set[int]:
     return found
 
 
-def rules(port: int, nodes: Iterable[IPv4Address], interfaces: Collection[int] = ()) -> nftables.Rules:
+def rules(
+    port: int,
+    nodes: Iterable[IPv4Address],
+    interfaces: Collection[int] = (),
+    egress_addresses: Collection[IPv4Address] = (),
+) -> nftables.Rules:
     """Return the rules that close the UDP port of the overlay to ordinary Pods.
 
     Nodes accept packets from the addresses of `nodes`. A Pod's packet to another node would be SNATed to the
@@ -58,13 +66,19 @@ def rules(port: int, nodes: Iterable[IPv4Address], interfaces: Collection[int] =
     The overlay's packets bypass conntrack (notrack). Their source port is a hash of the inner flow, so a
     tenant could make thousands of conntrack entries for each other node.
     """
-    untracked = (f"udp dport {port} ip saddr @{NODES} ip daddr @{NODES} notrack",)
-    forward = (f"ip daddr @{NODES} udp dport {port} drop",)
+    untracked = [f"udp dport {port} ip saddr @{NODES} ip daddr @{NODES} notrack"]
+    forward = [f"ip daddr @{NODES} udp dport {port} drop"]
     elsewhere = " ".join(f"iif != {each}" for each in sorted(interfaces)) or "fib saddr . iif oif missing"
-    arriving = (
-        f"ip daddr != @{NODES} udp dport {port} drop",
-        f"udp dport {port} {elsewhere} drop",
-    )
+    arriving = [f"udp dport {port} {elsewhere} drop"]
+
+    # An egress address is the end of a tunnel too, but leads into no Subnet.
+    if egress_addresses:
+        to_holder = f"udp dport {port} ip daddr {{ {', '.join(map(str, sorted(egress_addresses)))} }}"
+        untracked.append(f"{to_holder} ip saddr @{NODES} notrack")
+        forward.append(f"{to_holder} drop")
+        arriving.append(f"{to_holder} {_VNI} {EGRESS_VNI} accept")
+    arriving.append(f"ip daddr != @{NODES} udp dport {port} drop")
+
     chains = (
         nftables.Chain("forward", "filter hook forward priority filter", forward),
         nftables.Chain("input", "filter hook input priority filter", arriving),

@@ -19,6 +19,7 @@ from juneau.control.store.root_only_listener import listen
 from juneau.model.ids import protocol_name
 from juneau.node.base import python_gc_tuning
 from juneau.node.features.bandwidth_limits import BandwidthLimits
+from juneau.node.linux import local_addresses
 from juneau.node.node import Node
 from juneau.node.observe import connections, denials, metrics, service_and_failure_stats, vpc_endpoint_traffic
 from juneau.node.observe.capture import Captures
@@ -116,6 +117,7 @@ class ControlSocket:
             "overview": lambda: service_and_failure_stats.page(self._node, self.health),
             "progress": self._progress,
             "applied": self._applied,
+            "addresses": _interfaces_by_address,
             "drops": self.drops,
             "bandwidth": lambda: self._node.feature(BandwidthLimits).usage(),
             "denials": lambda: denials.rows(self._node),
@@ -183,6 +185,11 @@ class ControlSocket:
         async with self._scraping:
             body = await metrics.text(self._node, self.health)
         return web.Response(body=body, headers={"Content-Type": metrics.CONTENT_TYPE})
+
+
+async def _interfaces_by_address() -> dict[str, str]:
+    addresses = await asyncio.to_thread(local_addresses.read)
+    return {str(address): local.interface for address, local in addresses.items()}
 
 
 def _probe(checks: Callable[[], Checks]) -> Callable[[web.Request], Any]:

@@ -88,6 +88,9 @@ bpf.gateway_expired    drop: the DNS answer that opened the address has expired;
 bpf.gateway_protocol   drop: a NATGateway carries only TCP, UDP and ping
 bpf.gateway_not_ready  drop: the node has not synced the cluster's addresses or the NATGateway yet
 nft.bypassed           drop: another BPF program has passed it to the node, before juneau's could run
+bpf.egress_address     drop: this node does not know the egress address as one of the packet's Vpc
+nft.egress_mismatch    drop: from a NATGateway with an egress address, but SNATed to another address
+nft.egress_foreign     drop: the kernel has given an egress address to other traffic; is it a primary address?
 nft.gateway_to_node    drop: from a NATGateway to an address of the node itself
 nft.gateway_rewritten  drop: from a NATGateway to an address that the node DNATs, as kube-proxy does
 nft.gateway_never      drop: from a NATGateway into the cluster, although BPF let it pass

@@ -24,6 +24,7 @@ from juneau.node.features.causes.destination_pods import receivers_of
 from juneau.node.features.causes.explain_dns_failure import NameResolver
 from juneau.node.features.causes.explain_service_failure import key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
+from juneau.node.features.nat_gateway_allowlists import egress_address_of
 from juneau.node.features.node_port_trace_explanations import dnat_target
 from juneau.node.features.node_ports import NodePortSpec
 from juneau.node.node import Node
@@ -91,6 +92,7 @@ def trace(
         "objects": [],
         "nodes": [],
         "receivers": [],
+        "egress_address": "",
         "not_traced": [],
         "counter": "",
         "note": old if view_age_s >= _OLD_VIEW_S else "",
@@ -142,6 +144,7 @@ def _trace_address(
         "objects": [step.to for step in steps if step.to],
         "nodes": sorted(_nodes(packet) - {view.node, ""}),
         "receivers": [(each.namespace, each.name) for each, _ in receivers_of(packet).pods],
+        "egress_address": str(egress_address_of(packet) or ""),
         "not_traced": [] if cause else list(_not_traced(packet, dialled)),
         "counter": counter,
     }
@@ -382,7 +385,10 @@ def _not_traced(packet: TracedPacket, dialled: IPv4Address) -> Iterator[str]:
         machine = view.machine_by_address.get(dialled)
         if machine and machine.name != view.node:
             yield f"the DNAT on node {machine.name}, which has the address {dialled} (trace there)"
-    if packet.route and packet.route.via == "natGateway":
+    egress_address = egress_address_of(packet)
+    if egress_address:
+        yield f"the network to {egress_address}, its holder's firewall, and the network on to {dialled}"
+    elif packet.route and packet.route.via == "natGateway":
         yield f"the firewall of node {view.node}, and the network from there to {dialled}"
     if service and service.vpc == DEFAULT_VPC:
         yield f"the cluster network from node {view.node} to the backends, with its firewalls and policies"

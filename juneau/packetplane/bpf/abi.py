@@ -78,6 +78,14 @@ of its gateway.
 GATEWAY_SOURCE: Final = 0xA9FE4D04
 """The source address, 169.254.77.4, of the NATGateway packets that BPF passes to the node's kernel."""
 
+EGRESS_VNI: Final = 0
+"""The VNI of the tunnel between a Pod's node and the holder of an egress address."""
+EGRESS_FIRST_SOURCE: Final = 0xA9FE4D80
+"""169.254.77.128, the first of the link-local sources that a holder SNATs to one egress address each."""
+EGRESS_SOURCES: Final = 128
+EGRESS_MARK: Final = 0x10
+"""The mark of a relayed packet until our first nftables rule. Kubernetes and common CNIs use other bits."""
+
 
 class PlaneCounter(IntEnum):
     """The indexes of the counters in `counter_map` (enum plane_counter)."""
@@ -146,6 +154,7 @@ class PlaneCounter(IntEnum):
     DROP_NO_CALLER_ADDRESS = 63
     DROP_VPC_BANDWIDTH = 64
     DROP_POD_BANDWIDTH = 65
+    DROP_EGRESS_ADDRESS = 66
 
     @property
     def is_drop(self) -> bool:
@@ -175,6 +184,7 @@ _ROUTE_KEY: Final = Struct("=II4s")
 _VIRTUAL_SERVICE_KEY: Final = Struct("=I4s2sBx")
 _VIRTUAL_SERVICE_VALUE: Final = Struct("=I6s2xI")
 _ROUTE_VALUE: Final = Struct("=II")
+_EGRESS_VALUE: Final = Struct("=8sIIII")
 _BALANCER_ROUTE_KEY: Final = Struct("=I4s2sBx")
 _PORT_KEY: Final = Struct("=4s2sBB")
 _ENDPOINT_KEY: Final = Struct("=I4s")
@@ -331,6 +341,8 @@ class RouteType(IntEnum):
     GATEWAY = 8
     BALANCER = 9
     BY_NAME = 10
+    FROM_ADDRESS = 11
+    BY_NAME_FROM_ADDRESS = 12
 
 
 class BalancerRouteKey(NamedTuple):
@@ -353,6 +365,23 @@ class RouteValue(NamedTuple):
     @classmethod
     def unpack(cls, raw: bytes) -> RouteValue:
         return cls._make(_ROUTE_VALUE.unpack(raw))
+
+
+class EgressValue(NamedTuple):
+    """The value of `egress_map`, whose key is an egress address. Addresses are in host order."""
+
+    vpc_tag: bytes
+    vpc_id: int
+    source: int
+    own_node: int
+    vxlan_ifindex: int
+
+    def pack(self) -> bytes:
+        return _EGRESS_VALUE.pack(*self)
+
+    @classmethod
+    def unpack(cls, raw: bytes) -> EgressValue:
+        return cls._make(_EGRESS_VALUE.unpack(raw))
 
 
 class VirtualServiceKey(NamedTuple):
@@ -588,6 +617,9 @@ class EndpointFlowValue(NamedTuple):
         fields[9:11] = map(_from_port, fields[9:11])
         return cls._make(fields)
 
+    def pack(self) -> bytes:
+        return _ENDPOINT_FLOW.pack(*self[:9], _port(self.backend_port), _port(self.nat_port), *self[11:])
+
     def reply_key(self, proto: int) -> bytes:
         """Return the key of this flow in `endpoint_reply_map`."""
         ports = _port(self.backend_port), _port(self.nat_port)
@@ -750,6 +782,7 @@ NODE_MAP: Final = MapSpec("node_map", _U32.size, _U32.size, 16_384)
 ROUTE_MAP: Final = MapSpec("route_map", _ROUTE_KEY.size, _ROUTE_VALUE.size, 32_768)
 TRANSIT_MAP: Final = MapSpec("transit_map", _ROUTE_KEY.size, _ROUTE_VALUE.size, 32_768)
 GATEWAY_MAP: Final = MapSpec("gateway_map", _ROUTE_KEY.size, _ROUTE_VALUE.size, 65_536)
+EGRESS_MAP: Final = MapSpec("egress_map", _U32.size, _EGRESS_VALUE.size, EGRESS_SOURCES)
 BALANCER_ROUTE_MAP: Final = MapSpec("balancer_route_map", _BALANCER_ROUTE_KEY.size, _ROUTE_VALUE.size, 65_536)
 GATEWAY_STATS_MAP: Final = MapSpec("gateway_stats_map", _U32.size, _ENDPOINT_STATS.size, 4_096)
 VIRTUAL_SERVICE_MAP: Final = MapSpec(
@@ -865,6 +898,7 @@ RECONCILED: Final = (
     FLOW_LOG_MODE_MAP,
     SUBNET_MAP,
     GATEWAY_STATS_MAP,
+    EGRESS_MAP,
     GATEWAY_MAP,
     ROUTE_MAP,
     TRANSIT_MAP,
@@ -953,6 +987,7 @@ STRUCTS: Final[dict[str, tuple[Struct, tuple[str, ...]]]] = {
     "node_value": (_U32, ("is_known",)),
     "route_key": (_ROUTE_KEY, RouteKey._fields),
     "route_value": (_ROUTE_VALUE, RouteValue._fields),
+    "egress_value": (_EGRESS_VALUE, EgressValue._fields),
     "balancer_route_key": (_BALANCER_ROUTE_KEY, BalancerRouteKey._fields),
     "virtual_service_key": (_VIRTUAL_SERVICE_KEY, VirtualServiceKey._fields),
     "virtual_service_value": (_VIRTUAL_SERVICE_VALUE, VirtualServiceValue._fields),

@@ -192,9 +192,16 @@ class IdleClientWaker:
         route = _route(self._routes, self._route_table_of(key), flow.backend_ip)
         if route is None or route.type != abi.RouteType.GATEWAY:
             return False
-        found = _route(self._gateways, route.target, flow.backend_ip)
-        if found is None or found.type != abi.RouteType.BY_NAME:
-            return found is not None and found.type == abi.RouteType.BLACKHOLE
+
+        entry = _route(self._gateways, route.target, flow.backend_ip)
+        if entry is None:
+            return False
+        has_other_egress_address = entry.target != flow.backend_node
+        if entry.type == abi.RouteType.BLACKHOLE or has_other_egress_address:
+            return True
+        if entry.type not in (abi.RouteType.BY_NAME, abi.RouteType.BY_NAME_FROM_ADDRESS):
+            return False
+
         rule = gateway_rule_id(route.target, flow.backend_port)
         pattern = abi.from_u32(flow.cluster_ip)
         return self._patterns.get(abi_name_grants.PATTERN_KEY.pack(rule, pattern)) is None

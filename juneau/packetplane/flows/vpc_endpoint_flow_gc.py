@@ -113,7 +113,8 @@ class EndpointFlowCollector(expired_flow_gc.FlowCollector):
             ifindex, vpc_id, endpoint, backend_vpc_id = group
             ports[vpc_id, endpoint] += count - removed[group]
             flows[_account(vpc_id, backend_vpc_id)] += count
-            if self._nics.get(abi.u32(ifindex)) is None:
+            is_relayed = ifindex >= abi.EGRESS_FIRST_SOURCE  # its client is another node
+            if not is_relayed and self._nics.get(abi.u32(ifindex)) is None:
                 gone.add(ifindex)
             yield
         self._source_ports = ports

@@ -15,7 +15,14 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.model.egress_destinations import SPECIAL
-from juneau.node.linux import host_link, nat_gateway_rules, nft_elements, node_port_rules, underlay_firewall
+from juneau.node.linux import (
+    egress_address_rules,
+    host_link,
+    nat_gateway_rules,
+    nft_elements,
+    node_port_rules,
+    underlay_firewall,
+)
 from juneau.node.linux.netns import run_inside
 from juneau.node.workers.daemon import egress_rules
 from juneau.packetplane import PlaneError
@@ -150,3 +157,12 @@ def test_a_crash_of_nft_is_named(machine: Machine, tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     with pytest.raises(PlaneError, match="table ip juneau: nft was ended by signal 11, Segmentation fault"):
         run_inside(machine.netns, host_link.write_rules)
+
+
+def test_an_old_nft_reads_the_rules_for_egress_addresses(machine: Machine):
+    sources = {IPv4Address(f"192.0.2.{last}"): IPv4Address(f"169.254.77.{last}") for last in (200, 201)}
+    machine.use(NEW)
+    run_inside(machine.netns, egress_address_rules.rules(sources).write)
+    run_inside(machine.netns, underlay_firewall.rules(14_789, NODES, egress_addresses=sources).write)
+
+    assert "192.0.2.200 . 169.254.77.200" in machine.nft(OLD, "list ruleset").stdout

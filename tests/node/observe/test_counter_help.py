@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.linux import nat_gateway_rules, probe_routes
+from juneau.node.linux import egress_address_rules, nat_gateway_rules, probe_routes
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.sync import ingress_guard
 from juneau.packetplane.bpf.abi import PlaneCounter
@@ -41,7 +41,12 @@ USED = {
     | {f"bpf.{which.label}" for which in PlaneCounter}
     | {
         f"nft.{name}"
-        for name in (*nat_gateway_rules.COUNTERS, *probe_routes.RULES.counters, ingress_guard.COUNTER)
+        for name in (
+            *nat_gateway_rules.COUNTERS,
+            *egress_address_rules.COUNTERS,
+            *probe_routes.RULES.counters,
+            ingress_guard.COUNTER,
+        )
     },
     "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)}
     | {f"caller-lookup.{name}" for name in names("services/caller_lookup", LOOKUP_EVENT)},

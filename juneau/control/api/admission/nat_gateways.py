@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
+from juneau.control.api.admission import egress_addresses
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
@@ -24,7 +25,7 @@ allowlist. With more, the comparison and its warnings are skipped, which bounds 
 
 
 def gateway(
-    _objects: Objects, new: NATGateway, _old: NATGateway | None, installation: Installation
+    objects: Objects, new: NATGateway, _old: NATGateway | None, installation: Installation
 ) -> Iterator[Refusal]:
     if new.spec.vpc == DEFAULT_VPC:
         cause = f"Vpc {DEFAULT_VPC} is the cluster network, whose egress does not pass through juneau"
@@ -33,6 +34,7 @@ def gateway(
         if not installation.tenancy.allows_range(cidr):
             cause = f"{_FIELD}: {cidr} is not in the operator's list tenancy.allowedServers"
             yield Refusal(cause, "leave it out, or have it listed there without a port")
+    yield from egress_addresses.of_gateway(objects, new, installation)
 
 
 def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refusal]:

@@ -11,6 +11,7 @@ from juneau.control.api.admission import (
     caller_addresses,
     cidr_overlaps,
     cluster_cidrs,
+    egress_addresses,
     link_local_pools,
     nat_gateways,
     node_port_and_ingress,
@@ -76,6 +77,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
     yield from node_port_and_ingress.of_vpc(new)
     yield from caller_addresses.of_vpc(new)
     yield from vpc_storage_keys.refusals(objects, new, old)
+    yield from egress_addresses.of_vpc(objects, new, old, installation)
     yield from tenancy.selector(new)
     yield from virtual_service_settings.of_vpc(objects, new, old, installation)
 

@@ -12,6 +12,7 @@ from juneau.control.api.admission import (
     caller_addresses,
     cluster_cidrs,
     copied_pod_warnings,
+    egress_addresses,
     link_local_pools,
     nat_gateways,
     netpol_snat_warnings,
@@ -58,6 +59,7 @@ def find(
     yield from (Refusal(str(each)) for each in removals(made, old, inherited))
     if isinstance(made, NATGateway | Vpc | Subnet):
         yield from nat_gateways.differing_lists(objects, made)
+        yield from egress_addresses.warnings(objects, made)
     if isinstance(made, Vpc):
         yield from bandwidth.not_enforced(objects, made)
         yield from link_local_pools.warnings(made, old)

@@ -26,6 +26,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         endpoint_pool=spec.endpoint_pool.cidrs if spec.endpoint_pool else (),
         settings=spec.service_settings,
         api_server=spec.api_server,
+        egress_addresses=spec.egress_addresses,
         flow_log=spec.flow_log or "None",
         uid=vpc.metadata.uid,
         caller_addresses=spec.caller_addresses and vpc.name != DEFAULT_VPC,

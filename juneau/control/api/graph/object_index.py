@@ -19,6 +19,7 @@ from juneau.control.api.resources import (
     DNSRecord,
     DNSZone,
     Key,
+    NATGateway,
     NetworkInterface,
     NetworkPolicy,
     Pod,
@@ -142,6 +143,10 @@ class Objects:
         zone, such as `www`.
         """
         return cast("list[R]", [self._objects[kind][key] for key in self._named.get((kind, place, name), ())])
+
+    def with_egress_address(self, kind: type[R], address: str) -> list[R]:
+        """Return the Vpcs that list an egress address, or the NATGateways that name it."""
+        return self.named(kind, "", address)
 
     def selecting(self, pod: Pod) -> Iterator[DNSRecord]:
         """Yield the DNSRecords whose `podSelector` selects `pod`.
@@ -279,7 +284,10 @@ def _ranges(resource: Resource) -> Iterator[OwnedCidr]:
 
 
 def _names(resource: Resource) -> Iterator[tuple[str, str]]:
-    """Yield each DNS name of an object, preceded by the Vpc or zone within which the name must be unique."""
+    """Yield each DNS name of an object, preceded by the Vpc or zone within which the name must be unique.
+
+    Egress addresses are indexed as names of the whole cluster.
+    """
     match resource:
         case DNSZone():
             yield resource.spec.vpc, resource.spec.domain
@@ -288,6 +296,11 @@ def _names(resource: Resource) -> Iterator[tuple[str, str]]:
         case VpcEndpoint():
             for name in resource.spec.dns_names:
                 yield resource.spec.vpc, name
+        case Vpc():
+            for address in set(resource.spec.egress_addresses):
+                yield "", str(address)
+        case NATGateway() if resource.spec.egress_address:
+            yield "", str(resource.spec.egress_address)
 
 
 def _discard(index: dict[_K, dict[Key, None]], group: _K, key: Key) -> None:

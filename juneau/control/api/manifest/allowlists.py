@@ -41,7 +41,10 @@ _RULES: Final = {"ingress.*": "from", "egress.*": "to"}
 _FIELDS: Final[Mapping[str, tuple[_Field, ...]]] = {
     "Vpc": _OF_NETWORKS,
     "Subnet": _OF_NETWORKS,
-    "NATGateway": (_spec("allowedDomains", "Pods reach every public address", can_be_empty=True),),
+    "NATGateway": (
+        _spec("allowedDomains", "Pods reach every public address", can_be_empty=True),
+        _spec("egressAddress", "servers see the address of each Pod's node"),
+    ),
     "Service": (
         _spec("loadBalancerSourceRanges", "it excludes no client"),
         _Field(

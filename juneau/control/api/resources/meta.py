@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, Self, TypeAlias
 
 from pydantic import (
@@ -70,6 +70,13 @@ def _dns_name_or_wildcard(name: str) -> str:
             "final dot"
         )
     return name
+
+
+def _host_address(value: object) -> IPv4Address:
+    try:
+        return IPv4Address(str(value))  # as text, because a number would be taken for an address
+    except ValueError:
+        raise ValueError(f"{value!r} is not an IPv4 address (write it as 192.0.2.50)") from None
 
 
 def _cidr(value: object) -> IPv4Network:
@@ -155,6 +162,12 @@ Cidr: TypeAlias = Annotated[
         "isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self",
         "must be an IPv4 CIDR without host bits, for example 10.80.0.0/24",
     ),
+]
+_OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+HostAddress: TypeAlias = Annotated[
+    IPv4Address,
+    BeforeValidator(_host_address),
+    WithJsonSchema({"type": "string", "maxLength": 15, "pattern": rf"^{_OCTET}(\.{_OCTET}){{3}}$"}),
 ]
 Name: TypeAlias = Annotated[str, Field(min_length=1, max_length=253)]
 """The name of another object."""

@@ -13,6 +13,7 @@ from juneau.control.api.resources.meta import (
     Cidr,
     Column,
     CustomResource,
+    HostAddress,
     Name,
     ObjectMeta,
     ReferenceField,
@@ -23,9 +24,9 @@ from juneau.control.api.resources.meta import (
 from juneau.model.domain_patterns import parse_with_ports
 
 ROLLBACK_GUARD: Final = "rollbackGuard"
-"""The `spec.attribute` of a placeholder AllocationClaim for a gateway with `allowedDomains`. After a
-rollback, the claim keeps the controller of 0.1.0, which does not know that field, from allowing all egress:
-see docs/decisions/0059-egress-by-name.md.
+"""The `spec.attribute` of a placeholder AllocationClaim for a gateway with `allowedDomains` or
+`egressAddress`. After a rollback, the claim keeps a controller that does not know the field from opening the
+gateway without it: see decisions 0059 and 0100.
 """
 
 
@@ -48,6 +49,9 @@ class NATGatewaySpec(StrictModel):
     """If set, Pods reach only the addresses that the node's nameservers have given out for these names:
     example.com, `*.example.com` or `*`, each also with :PORT. Without a port: 80 and 443. An empty list
     allows nothing. A private address must also be in allowedPrivateCIDRs."""
+    egress_address: HostAddress | None = None
+    """The source address that servers see: one of the Vpc's egressAddresses. While no node has it, nothing
+    leaves. Default: the address of the Pod's node."""
 
 
 class NATGatewayStatus(Status):
@@ -57,11 +61,13 @@ class NATGatewayStatus(Status):
     """The id that replaces tableID if the gateway has allowedDomains, so that nodes of earlier releases fail
     closed.
     """
+    egress_table_id: Annotated[int, Field(alias="egressTableID", ge=0, le=2**32 - 1)] = 0
+    """The id that replaces both others if the gateway has an egressAddress, for the same reason."""
 
 
 class NATGateway(CustomResource):
-    """Egress from a Vpc to servers outside the cluster, with SNAT to the address of the Pod's node. The Pod's
-    RouteTable also needs a route of type natGateway."""
+    """Egress from a Vpc to servers outside the cluster, with SNAT to the address of the Pod's node or to an
+    egress address. The Pod's RouteTable also needs a route of type natGateway."""
 
     plural: ClassVar[str] = "natgateways"
     short_names: ClassVar[tuple[str, ...]] = ("natgw",)
@@ -69,6 +75,7 @@ class NATGateway(CustomResource):
         Column("Vpc", ".spec.vpc"),
         READY,
         Column("Routed", '.status.conditions[?(@.type=="Routed")].status'),
+        Column("Address", ".spec.egressAddress"),
         Column("Private", ".spec.allowedPrivateCIDRs", wide=True),
         *REASON_AND_AGE,
     )

@@ -22,6 +22,7 @@ from juneau.control.api.resources.meta import (
     Cidr,
     Column,
     CustomResource,
+    HostAddress,
     MacText,
     Name,
     ObjectMeta,
@@ -34,6 +35,7 @@ from juneau.control.api.resources.meta import (
 )
 from juneau.model.caller_addresses import LOOKUP
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, FlowLogMode
+from juneau.model.egress_addresses import MAX_PER_VPC
 
 SUBNET_PREFIX: Final = range(16, 29)
 POOL_PREFIX: Final = range(16, 33)
@@ -116,6 +118,11 @@ class VpcSpec(StrictModel):
     """Must be false: security groups are not supported. Use a ClusterNetworkPolicy."""
     endpoint_pool: EndpointPool | None = None
     """The IPAM pool for the addresses of VpcEndpoints."""
+    egress_addresses: Annotated[
+        tuple[HostAddress, ...], Field(max_length=MAX_PER_VPC, json_schema_extra=LIST_WITHOUT_DUPLICATES)
+    ] = ()
+    """IPv4 addresses that only the NATGateways of this Vpc may use as their egressAddress. Something else,
+    such as keepalived or a cloud, must put each on one node."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
     """Settings of services in all Subnets of the Vpc, by the name of the service."""
     allowed_namespaces: LabelSelector | None = None

@@ -1,0 +1,114 @@
+"""Admission rules for egress addresses: those that a Vpc is assigned, and the one that a NATGateway uses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Address
+from typing import Final
+
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.cluster_settings import Installation
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import NATGateway, Node, Subnet, Vpc
+from juneau.model import egress_destinations
+from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.egress_addresses import MAX_PER_CLUSTER
+from juneau.model.egress_destinations import AddressOwner
+
+_CHOOSE_ANOTHER: Final = "choose an unused address that can be added to a node's interface"
+
+
+def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+    addresses = new.spec.egress_addresses
+    if len(set(addresses)) < len(addresses):
+        yield Refusal("spec.egressAddresses has an address twice", "remove one of the two")
+
+    added = [address for address in addresses if old is None or address not in old.spec.egress_addresses]
+    if not added:
+        return
+    if new.name == DEFAULT_VPC:
+        cause = "spec.egressAddresses: the egress of the cluster network does not pass through juneau"
+        yield Refusal(cause, "assign the address to another Vpc")
+        return
+
+    for address in added:
+        for refusal in _conflicts(objects, address, new.name, installation):
+            yield refusal._replace(cause=f"spec.egressAddresses: {refusal.cause}")
+
+    of_others = sum(len(vpc.spec.egress_addresses) for vpc in objects.all(Vpc) if vpc.name != new.name)
+    if of_others + len(addresses) > MAX_PER_CLUSTER:
+        cause = f"spec.egressAddresses: a cluster can have {MAX_PER_CLUSTER}, and other Vpcs have {of_others}"
+        yield Refusal(cause, "remove one that no NATGateway uses")
+
+
+def of_gateway(objects: Objects, gateway: NATGateway, installation: Installation) -> Iterator[Refusal]:
+    address = gateway.spec.egress_address
+    vpc = objects.get(Vpc, gateway.spec.vpc)
+    if address is None or vpc is None:
+        return
+
+    conflict = next(_conflicts(objects, address, vpc.name, installation), None)
+    if conflict:
+        yield conflict._replace(cause=f"egress address {conflict.cause}")
+    elif address not in vpc.spec.egress_addresses:
+        cause = f"egress address {address} is not assigned to {vpc}"
+        yield Refusal(cause, "add it to spec.egressAddresses of the Vpc", (vpc.key,), waits=True)
+
+
+def _conflicts(
+    objects: Objects, address: IPv4Address, vpc: str, installation: Installation
+) -> Iterator[Refusal]:
+    reserved = {
+        AddressOwner.SPECIAL: egress_destinations.SPECIAL,
+        AddressOwner.PODS: installation.pod_cidrs,
+        AddressOwner.SERVICES: installation.service_cidrs,
+    }
+    for owner, cidrs in reserved.items():
+        if any(address in cidr for cidr in cidrs):
+            yield Refusal(f"{address} is {owner.value}", _CHOOSE_ANOTHER)
+
+    for other in objects.with_egress_address(Vpc, str(address)):
+        if other.name != vpc:
+            yield Refusal(f"{address} is assigned to {other}", "remove it there first", (other.key,))
+
+    for node in objects.all(Node):
+        if str(address) in own_addresses(node):
+            cause = f"{address} is the address of {node}, which all its Pods share"
+            yield Refusal(cause, _CHOOSE_ANOTHER, (node.key,))
+
+
+def own_addresses(node: Node) -> set[str]:
+    """Return a Node's first InternalIP and ExternalIP. Clouds also list its secondary addresses,
+    after those.
+    """
+    external = (entry.address for entry in node.status.addresses if entry.type == "ExternalIP")
+    return {node.internal_ip, next((address for address in external if ":" not in address), "")}
+
+
+def warnings(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refusal]:
+    vpc = new if isinstance(new, Vpc) else objects.get(Vpc, new.spec.vpc)
+    if vpc is None:
+        return
+
+    if isinstance(new, NATGateway):
+        if new.spec.egress_address:
+            yield from _beside_proxy(new, [vpc, *objects.referring(Subnet, vpc)])
+        return
+
+    for gateway in objects.referring(NATGateway, vpc):
+        address = gateway.spec.egress_address
+        if address in vpc.spec.egress_addresses:
+            yield from _beside_proxy(gateway, [new])
+        elif address and new is vpc:
+            yield Refusal(f"spec.egressAddresses lacks {address}, so {gateway} drops all packets")
+
+
+def _beside_proxy(gateway: NATGateway, networks: list[Vpc | Subnet]) -> Iterator[Refusal]:
+    for network in networks:
+        if network.spec.virtual_services.get("proxy", {}).get("enabled"):
+            address = gateway.spec.egress_address
+            cause = f"the HTTP proxy of {network} connects from the node's address, not from {address}"
+            yield Refusal(
+                cause, "put servers that expect this address into the Pods' no_proxy, or disable the proxy"
+            )
+            return
