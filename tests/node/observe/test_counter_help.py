@@ -12,13 +12,15 @@ from juneau.node.linux import egress_address_rules, nat_gateway_rules, probe_rou
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.sync import ingress_guard
 from juneau.packetplane.bpf.abi import PlaneCounter
+from juneau.services.load import own_services
 
 ROOT = Path(__file__).parents[3] / "juneau"
 STACK_USE = re.compile(r'(?:drop|add|values|reason =|return)[\[(]?\s*f?"((?:ip|icmp|udp|tcp)\.[\w.]+)')
 STACK_CHOICE = re.compile(r'"(tcp\.drop\.\w+)"')
 PLANE_NAME = re.compile(r'"((?:rx|tx|tap|flows|maps)\.\w+)"')
+OTHER_SERVICES = "|".join(service.name for service in own_services() if service.name not in ("dns", "proxy"))
 SERVICE_NAME = re.compile(
-    r'"((?:tcp|udp|ntp|syslog)\.\w+|dns(?:\.\w+)*\.[a-z_]+)"|events(?:_of)?\(.*\)\["(\w+)"\]'
+    rf'"((?:tcp|udp|{OTHER_SERVICES})\.\w+|dns(?:\.\w+)*\.[a-z_]+)"|events(?:_of)?\(.*\)\["(\w+)"\]'
 )
 PROXY_NAME = re.compile(r'"(proxy\.[\w.]+)')
 LOOKUP_EVENT = re.compile(r'(?:HTTPStatus\.\w+|refusal\(status),\s+"([a-z_]+)",')
