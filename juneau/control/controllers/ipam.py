@@ -70,7 +70,7 @@ VpcEndpoint of Vpc `default` would send its requests to another tenant.
 A pinned address skips this delay only in the namespace that had it last, or for the same object.
 """
 _RECENTLY: Final = f"less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
-_MOST_WOKEN: Final = 32
+_MAX_WOKEN: Final = 32
 """The most waiting claims of a pool that one freed value or served claim queues. Each one that is served
 queues the next.
 """
@@ -117,42 +117,53 @@ class PoolController(Controller[AllocationPool]):
         return current is None or current.metadata.uid != subnet.metadata.uid
 
     def _after_holder(self, changed: Resource) -> Iterator[Key]:
-        """Yield the key of a Subnet's pool if that Subnet's annotation of recorded addresses may be outdated:
-        `changed` is the NetworkInterface of a StatefulSet's Pod or the claim of a virtual service, and it is
-        gone or its address is not the recorded one. Also drop the cached text of that annotation.
+        """Yield the key of a Subnet's pool if `changed` outdates that Subnet's record of lasting
+        addresses.
         """
+        # Only the interface of a StatefulSet's Pod and the claim of a virtual service have such an address.
         lasting = recorded_addresses.lasting(changed)
-        if lasting:
-            name, holder, address = lasting
-            subnet = self.objects.get(Subnet, name)
-            is_gone = self.objects.at(changed.key) is None  # then another may take its place in a full record
-            if subnet and (is_gone or recorded_addresses.record_of(subnet).by_holder.get(holder) != address):
-                self._records.pop(name, None)
-                yield Key("AllocationPool", generated_names.subnet_pool(name))
+        if not lasting:
+            return
+        name, holder, address = lasting
+        subnet = self.objects.get(Subnet, name)
+        if subnet is None:
+            return
+
+        is_gone = self.objects.at(changed.key) is None  # then another may take its place in a full record
+        if is_gone or recorded_addresses.record_of(subnet).by_holder.get(holder) != address:
+            self._records.pop(name, None)
+            yield Key("AllocationPool", generated_names.subnet_pool(name))
 
     async def reconcile(self, pool: AllocationPool) -> None:
+        """Report the pool's usage in its own status and its owner's, and record a Subnet's lasting
+        addresses.
+        """
         used = self.objects.count_referring(AllocationLease, pool)
         capacity = PoolValues(pool.spec).capacity
-        free = (
-            ready(True, "ReconcileSucceeded")
-            if used < capacity
-            else ready(False, "Exhausted", _exhausted(pool))
-        )
+        if used < capacity:
+            conditions = [ready(True, "ReconcileSucceeded")]
+        else:
+            conditions = [ready(False, "Exhausted", _exhausted(pool))]
+
+        # The record is an annotation of limited size, from which a restore takes the addresses.
         subnet = recorded_addresses.subnet_of(self.objects, pool)
-        text, left_out = self._record_for(subnet) if subnet else ("", 0)
-        full = f"{left_out} addresses of StatefulSet Pods would not survive a restore: use several Subnets"
-        limits = [condition(WITHIN_LIMITS, False, "TooManyToRecord", full)] if left_out else []
-        await self.report(pool, free, *limits, capacity=capacity, allocated=used)
+        record, left_out = self._record_for(subnet) if subnet else ("", 0)
+        if left_out:
+            problem = f"{left_out} addresses of StatefulSet Pods would not survive a restore"
+            conditions.append(
+                condition(WITHIN_LIMITS, False, "TooManyToRecord", f"{problem}: use several Subnets")
+            )
+        await self.report(pool, *conditions, capacity=capacity, allocated=used)
 
         # Nodes do not watch pools, but each of them receives the following writes.
         owner = self._owner_with_usage(pool, AddressUsage(used=used, free=max(capacity - used, 0)))
-        if self._must_wait(pool, owner, text):
+        if self._must_wait(pool, owner, record):
             return
         if owner is not None:
             with suppress(NotFound):
                 self.learn(await self.store.apply_status(owner, field_manager(type(owner))))
         if subnet is not None:
-            await self.record(subnet.key, text)
+            await self.record(subnet.key, record)
         self._budget.release(pool.key)
 
     def _owner(self, pool: AllocationPool) -> Subnet | Vpc | None:
@@ -277,25 +288,34 @@ class ClaimController(Controller[AllocationClaim]):
         return False
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the claims to reconcile after a change, and update the state of the search for free
+        values.
+        """
         match changed:
+            # A claim was deleted or replaced, which may let those behind it go on.
             case AllocationClaim() if changed.is_deleted or self.objects.at(changed.key) is not changed:
                 yield from self._after_claim(changed)
+
             case AllocationPool():
                 yield from self._waiting.all(changed.name)
                 yield from self._claims_outside_pool(changed)
                 if self.objects.at(changed.key) is None:
                     self._delays.pop(changed.name, None)
                     self._skipped.pop(changed.name, None)
+
             case AllocationLease():
                 pool = changed.spec.pool_ref.name
                 yield from self._waiting.first(pool, str(changed.spec.value))
                 if self.objects.at(changed.key) is None:  # its value is free now
-                    if not self._delay_reuse(changed):
+                    is_delayed = self._delay_reuse(changed)
+                    if not is_delayed:
                         self._restart(pool, changed.spec.value)
                     yield from self._next_waiting(pool)
+
+            # The claims of a deleted object are abandoned.
             case _ if self._is_gone(changed.key, changed.metadata.uid):
                 owned = self.objects.owned(changed.metadata.uid)
-                yield from (each for each in owned if isinstance(each, AllocationClaim))
+                yield from (dependent for dependent in owned if isinstance(dependent, AllocationClaim))
                 if changed.kind == "NATGateway":  # it does not own its rollback guards
                     yield from (
                         Key("AllocationClaim", name) for name in generated_names.rollback_guards(changed.key)
@@ -320,9 +340,9 @@ class ClaimController(Controller[AllocationClaim]):
 
     def _next_waiting(self, name: str) -> list[Key]:
         """Return the first claims that wait for any value of the pool `name`: one for each free value, but at
-        least one and at most `_MOST_WOKEN`. Return [] if none waits or the pool is missing.
+        least one and at most `_MAX_WOKEN`. Return [] if none waits or the pool is missing.
         """
-        waiting = self._waiting.first(name, ANY, _MOST_WOKEN)
+        waiting = self._waiting.first(name, ANY, _MAX_WOKEN)
         pool = self.objects.get(AllocationPool, name)
         if not waiting or pool is None:
             return []
@@ -342,25 +362,33 @@ class ClaimController(Controller[AllocationClaim]):
                     yield Key("AllocationClaim", lease.spec.claim_ref.name)
 
     async def reconcile(self, claim: AllocationClaim) -> None:
+        """Give the claim exactly one lease, and write that lease's value into its status."""
         if self._is_abandoned(claim):
             await self.disown(claim)
             return
+
+        # A lease that names this claim but has another owner is left from an earlier claim.
         referring = list(self.objects.referring(AllocationLease, claim))
         leases = [lease for lease in referring if lease.is_owned_by(claim)]
         for lease in referring:
             if not lease.is_owned_by(claim):
                 await self.collect(claim, lease)
+
+        # Keep the lease that the status shows, or else one that was created just before a crash.
         earlier = self._earlier(claim)
         valid = [lease for lease in leases if self._is_valid(lease, claim)]
         kept = next((lease for lease in valid if lease.spec.value == claim.status.value), None)
-        kept = kept or next(iter(valid), None)  # there may be one that was created just before a crash
+        if kept is None and valid:
+            kept = valid[0]
         for lease in leases:
             if lease is not kept:
                 await self.disown(lease)
+
         if kept is None:
             kept = await self._allocate(claim)
         else:
             self._serve(claim)
+
         if claim.status.value and (kept is None or kept.spec.value != claim.status.value):
             self.enqueue(claim.key)  # `earlier` is another value after this reconcile
         if kept is not None:
@@ -403,8 +431,8 @@ class ClaimController(Controller[AllocationClaim]):
         return is_owned or not self.objects.owned(claim.metadata.uid)
 
     def _is_gone(self, key: Key, uid: str) -> bool:
-        found = self.objects.at(key)
-        return found is None or found.metadata.uid != uid
+        current = self.objects.at(key)
+        return current is None or current.metadata.uid != uid
 
     def _is_valid(self, lease: AllocationLease, claim: AllocationClaim) -> bool:
         """Return whether the claim may keep the lease. It may not if it requests another value, or if the
@@ -424,33 +452,38 @@ class ClaimController(Controller[AllocationClaim]):
         wanted = _requested(claim)
         namespace = claim.spec.resource_ref.namespace
         reasons = []
-        awaited = {}
+        awaited_by_pool = {}
         is_delayed = False
         earlier = self._earlier(claim)
+
         for name in (reference.name for reference in claim.spec.pool_refs):
             pool = self.objects.get(AllocationPool, name)
-            awaited[name] = str(wanted) if wanted else ANY
+            awaited_by_pool[name] = str(wanted) if wanted else ANY
             if pool is None:
                 reasons.append(f"AllocationPool {name} does not exist yet")
             elif self._delay(pool).is_foreign(wanted.ip, claim):
+                # The address was freed only recently, and a node may still take it for its former user's.
                 whose = "outside this namespace" if namespace else "by another object"
                 reasons.append(f"{wanted} was in use {whose} {_RECENTLY}")
                 self._awaited.setdefault((name, wanted.ip), set()).add(claim.key)
                 is_delayed = True
             elif earlier and not wanted and self._is_about_to_be_free(pool, earlier):
                 reasons.append(f"waits until an earlier AllocationLease of {earlier} is deleted")
-                awaited[name] = str(earlier)
+                awaited_by_pool[name] = str(earlier)
             else:
                 value = self._if_free(pool, wanted) if wanted else self._choose(pool, claim, earlier)
                 if value:
                     self._serve(claim)
                     return await self._lease(claim, pool, value)
                 reasons.append(self._why_taken(pool, wanted, namespace) if wanted else _exhausted(pool))
-        self._waiting.put(claim.key, awaited)
-        for name, value_text in awaited.items():
+
+        # No pool has a value now, so the claim waits in all of them.
+        self._waiting.put(claim.key, awaited_by_pool)
+        for name, value_text in awaited_by_pool.items():
             if value_text != ANY:  # it may have been first among those that accept any value
                 for key in self._next_waiting(name):
                     self.enqueue(key)
+
         state = ready(False, "AllocationFailed" if wanted else "Pending", "; ".join(reasons))
         await self.report(claim, state, phase="Pending", value=AllocationValue())
         if is_delayed:
@@ -480,27 +513,37 @@ class ClaimController(Controller[AllocationClaim]):
         return self._first_free(pool, claim.spec.resource_ref.namespace)
 
     def _first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
+        """Return a free value of the pool, or None. Delayed and recorded addresses are the last resort."""
         values = PoolValues(pool.spec)
         version = _version(pool)
         delay = self._delay(pool)
-        seen, start = self._start.get(pool.name, (version, 0))
         skipped = self._skipped.setdefault(pool.name, {})
         is_recorded = partial(recorded_addresses.is_reserved, self.objects, pool)
-        for position in range(start if seen == version else 0, len(values)):
+
+        # Go on where the last search has ended, so that an allocation does not scan all used values.
+        seen_version, start = self._start.get(pool.name, (version, 0))
+        if seen_version != version:
+            start = 0
+        for position in range(start, len(values)):
             value = values.at(position)
             if value is None or value.ip in delay or (pool.name, value.ip) in self._awaited:
                 continue
             if self._holder(pool, value):
                 continue
-            if not is_recorded(value.ip):
-                self._start[pool.name] = version, position + 1
-                return value
-            skipped[value.ip] = None
+            if is_recorded(value.ip):  # for an object that may be restored
+                skipped[value.ip] = None
+                continue
+            self._start[pool.name] = version, position + 1
+            return value
         self._start[pool.name] = version, len(values)
-        # A recorded address is taken after those that the namespace, or a lease from a backup, has freed.
-        harmless = filterfalse(is_recorded, chain(delay.freed_by(namespace), delay.freed_by(None)))
-        idle = filterfalse(delay.__contains__, skipped)
-        for value in (AllocationValue(ip=ip) for ip in chain(harmless, idle, delay.fallbacks(namespace))):
+
+        # The pool is nearly full. First take what this namespace or a lease from a backup has freed, then a
+        # recorded address, and last one that another namespace has just freed.
+        freed = chain(delay.freed_by(namespace), delay.freed_by(None))
+        delayed_but_harmless = filterfalse(is_recorded, freed)
+        recorded = (ip for ip in skipped if ip not in delay)
+        for ip in chain(delayed_but_harmless, recorded, delay.fallbacks(namespace)):
+            value = AllocationValue(ip=ip)
             is_awaited = (pool.name, value.ip) in self._awaited
             is_being_leased = generated_names.lease(pool.name, value) in self._creating
             if not is_awaited and not is_being_leased and self._if_free(pool, value):
@@ -555,15 +598,14 @@ class ClaimController(Controller[AllocationClaim]):
     async def _lease(
         self, claim: AllocationClaim, pool: AllocationPool, value: AllocationValue
     ) -> AllocationLease:
+        """Create the lease of `value`. Its name contains the value, so the store refuses a second one."""
         reference = ClaimReference(name=claim.name, uid=claim.metadata.uid)
-        lease = AllocationLease(
-            metadata=ObjectMeta(
-                name=generated_names.lease(pool.name, value), owner_references=(claim.owner_reference(),)
-            ),
-            spec=AllocationLeaseSpec(
-                pool_ref=PoolReference(name=pool.name), value=value, claim_ref=reference
-            ),
-        )
+        name = generated_names.lease(pool.name, value)
+        metadata = ObjectMeta(name=name, owner_references=(claim.owner_reference(),))
+        spec = AllocationLeaseSpec(pool_ref=PoolReference(name=pool.name), value=value, claim_ref=reference)
+        lease = AllocationLease(metadata=metadata, spec=spec)
+
+        # Other claims are reconciled during the write, and must not choose this value.
         self._creating.add(lease.name)
         try:
             created = await self._create(lease)
@@ -572,6 +614,8 @@ class ClaimController(Controller[AllocationClaim]):
             raise
         finally:
             self._creating.discard(lease.name)
+
+        # The value is taken, so it is no longer a candidate of any kind.
         self._delay(pool).discard(value.ip)
         self._awaited.pop((pool.name, value.ip), None)
         self._skipped.get(pool.name, {}).pop(value.ip, None)
@@ -616,7 +660,7 @@ def _has_reuse_delay(pool: AllocationPool) -> bool:
 def _exhausted(pool: AllocationPool) -> str:
     what = "ids" if pool.spec.type == "number" else "addresses"
     values = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
-    owner = next((Key(each.kind, each.name) for each in pool.metadata.owner_references), None)
+    owner = next((Key(reference.kind, reference.name) for reference in pool.metadata.owner_references), None)
     if owner and owner.kind == "Vpc":
         return f"{values}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
     if owner:

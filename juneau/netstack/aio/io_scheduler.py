@@ -105,19 +105,22 @@ class Scheduler:
         self.loop = loop
         self.clock = clock
         self._send = send
+
         self.burst = TX_BURST_TSO if stack.link.tso else TX_BURST
         self.contention: Contention | None = None
         self.buffers_adapt = stack.tcp.buffers_adapt
         self._is_paused = False
         self._is_yielding = False
+
         self._settling = False
-        self._again = False  # settle was called while settling
+        self._must_settle_again = False  # settle was called while settling
         self._scheduled = False
         self.wakes = 0
         """The number of callbacks that `wake` has scheduled so far. It only grows, and `has_iterated_since`
         uses it to tell whether the loop has run.
         """
-        self._expected = 0  # connections that will probably respond to the last packets with one write
+        self._expected_writes = 0  # connections that will probably answer the last packets with one write
+
         self._deferred = False  # timeouts will be handled after the link was read
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Micros = NEVER
@@ -132,24 +135,30 @@ class Scheduler:
         its response then carries the ACK. ACKs of bulk data are sent first, before events are delivered.
         """
         if self._settling or self.is_closed:
-            self._again = True
+            self._must_settle_again = True  # the link has delivered a reply from inside `send`
             return
+
         if self.stack.tcp.has_urgent_ack:
             self._transmit(self.clock())
         if not self.stack.events:
             self._settle(self.clock())
             return
-        self._expected = 0
+
+        # During delivery, connections call `expect_one_write`.
+        self._expected_writes = 0
         self._deliver_all()
-        if self._expected == 1 and self.stack.quiet_until(self._timer_at):
+        if self._expected_writes == 1 and self.stack.quiet_until(self._timer_at):
             return  # the write will settle; if none comes, the timer sends the ACK
-        self._expected = 0
+
+        # Otherwise all responses leave together, after the application has run.
+        self._expected_writes = 0
         self.wake()
 
     def _deliver_all(self) -> None:
         events: list[Any] = self.stack.events
         self._settling = True
         try:
+            # A receiver may cause further events.
             while events:
                 batch = events[:]
                 events.clear()
@@ -190,13 +199,13 @@ class Scheduler:
         """Record that a connection will probably respond with one write to the data that is being delivered.
         If it is the only such connection, `on_write` sends that write at once.
         """
-        self._expected += 1
+        self._expected_writes += 1
 
     def on_write(self) -> None:
         """Send what the application has written: at once if only one connection is expected to respond,
         otherwise later in this loop iteration. See docs/decisions/0006-when-acks-leave.md.
         """
-        if self._expected == 1 and not self._settling and not self.stack.events:
+        if self._expected_writes == 1 and not self._settling and not self.stack.events:
             self._settle(self.clock())
         elif not self._scheduled:
             self.wake()
@@ -207,17 +216,19 @@ class Scheduler:
 
     def _settle(self, now: Micros) -> None:
         if self._settling or self.is_closed:
-            self._again = True  # already settling if the link delivers a reply from inside `send`
+            self._must_settle_again = True  # the link has delivered a reply from inside `send`
             return
+
         stack = self.stack
         if stack.events:
             self._deliver_all()
-        self._expected = 0
+        self._expected_writes = 0
         has_more = stack.wants_output and self._transmit(now)
-        if self._again or has_more:
-            self._again = False
+        if self._must_settle_again or has_more:
+            self._must_settle_again = False
             self.wake()
 
+        # The first few settles after a pause also check whether the timer is still needed.
         if now - self._settled_at > PAUSE:
             self._quiet_settles = QUIET_STEPS
         self._settled_at = now
@@ -237,13 +248,16 @@ class Scheduler:
         """
         if self._is_paused or self._is_yielding:
             return False
+
         self._settling = True
         try:
             is_contended = self.contention is not None and self.contention.on_send(id(self), now)
             if is_contended and self.stack.tcp.send_queue_bytes > CONTENDED_BYTES:
+                # Bulk data must not delay the other stacks, so it leaves in short bursts.
                 if self._transmit_short(now):
                     self._yield()
-                return False
+                return False  # `_yield` schedules the next burst itself
+
             packets = self.stack.take_packets(now, self.burst)
             if packets:
                 self._send(packets)
@@ -310,6 +324,7 @@ class Scheduler:
         if deadline <= now:
             self._defer()
             return
+
         if self._timer is not None:
             if self._timer_at <= deadline:
                 return
@@ -321,10 +336,12 @@ class Scheduler:
         due = self._timer_at
         self._timer = None
         self._timer_at = NEVER
+
         now = self.clock()
         if now - due > LATE:
-            self._defer()
+            self._defer()  # the loop was busy, so the link may hold the missing ACK
         elif due - now > EARLY:
+            # uvloop's timers can fire early, and do not wait for less than a millisecond.
             self._timer_at = due
             self._timer = self.loop.call_later(max(due - now, MILLISECOND) / 1e6, self._on_timer)
         else:
@@ -359,6 +376,7 @@ def deliver(event: Any) -> None:
         if user is not None:
             user.on_readable()
         return
+
     if kind is Accepted:
         user = event.listener.user
     elif kind is DatagramReady or kind is DatagramError:
@@ -367,6 +385,7 @@ def deliver(event: Any) -> None:
         user = event.conn.user
     if user is None:
         return
+
     if kind is DatagramReady:
         user.on_datagrams()
     elif kind is Writable:
