@@ -274,7 +274,7 @@ def _in_lab(
     from juneau.model import addressing
     from juneau.node.workers.settings import ServiceOptions, normalized
     from juneau.services.hosting.apps import warning_of
-    from juneau.services.load import load_package, own_services, packages
+    from juneau.services.load import built_in, load_package, own_services, packages
     from juneau.services.runtime.service_host import check
 
     [package] = packages([reference], installed=False)
@@ -283,21 +283,31 @@ def _in_lab(
     warning = warning_of(service)
     if warning:
         warn(f"{reference.name}: {warning}")
+
     name = settings.name
     key = normalized(package.name)
     options = ServiceOptions()
-    if service.offset != addressing.DNS:  # else it has no worker
+    if service.offset == addressing.DNS:
+        # One process serves an address, so the handler gets no worker. It runs here, beside DNS, because
+        # it may rely on having no sandbox (decision 0105).
+        in_this_process = own_services()
+        in_workers = [service]
+    else:
+        in_this_process = []
+        in_workers = [*own_services(), service]
+        workers = replace(workers, built_in=built_in())
         options = replace(options, state={key: given.state})
     if given.secret is not None:
         options = replace(options, secrets={key: given.secret})
+
     progress = Progress()
     warnings_to_stderr()
     lab = Lab(
         settings,
         manifests(vpc_settings(service, given.settings)),
-        own_services(),
+        in_this_process,
         packages=[package],
-        in_workers=[service],
+        in_workers=in_workers,
         workers=replace(workers, options=options),
         report=progress,
     )
