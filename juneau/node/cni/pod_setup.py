@@ -84,18 +84,20 @@ class Attachments:
         It asks the API server, because the informer cache may have an earlier Pod of this name. Raises
         CniError if that fails, or if this node has no such Pod.
         """
-        key = res.Key(
-            "Pod", request.by_key.get("K8S_POD_NAME", ""), request.by_key.get("K8S_POD_NAMESPACE", "")
-        )
+        name = request.by_key.get("K8S_POD_NAME", "")
+        namespace = request.by_key.get("K8S_POD_NAMESPACE", "")
+        key = res.Key("Pod", name, namespace)
+
         try:
             async with asyncio.timeout(self._timeout_s):
                 listed = await self._store.list(res.Pod, Selector(node=self._node))  # RBAC allows no `get`
-            pod = next((each for each in listed.items if each.key == key), None)
+            pod = next((candidate for candidate in listed.items if candidate.key == key), None)
             if pod is None:
                 raise NotFound(f"node {self._node} has no such Pod")
         except (StoreError, TimeoutError) as error:
             text = f"look up {key}, because the container runtime passes no annotations"
             raise CniError(cni_spec_messages.TRY_AGAIN, f"{text}: {str(error) or 'timed out'}") from error
+
         if pod.subnet == DEFAULT_SUBNET:
             return None
         return replace(request, arguments=f"K8S_POD_UID={pod.metadata.uid};{request.arguments}")
@@ -143,19 +145,23 @@ class Attachments:
         that have no record. Create a container's missing NetworkEndpoint again, if its Pod still has the
         address.
         """
+        # A locked container is being added or deleted right now.
         records = [record for record in self._records if not self._lock(record.container).locked()]
-        found = {name for _, name in socket.if_nameindex() if name.startswith(IFNAME_PREFIX)}
+        veth_names = {name for _, name in socket.if_nameindex() if name.startswith(IFNAME_PREFIX)}
         for record in records:
             if not _exists(record.host_ifname):  # the kernel removes it with the Pod's namespace
                 log.info("%s was removed without a CNI DEL: disconnect it", record.name)
                 await self.delete(record.container)
             elif self._endpoint(record) is None and self._has_address(record):
                 await self._publish(record)
-        lost = found - self._ifnames()  # orphans: a record is written before its veth is created
-        await in_thread(partial(veth.remove, lost))
-        known = self._ifnames()  # more Pods may have started meanwhile
+
+        # A record is written before its veth is created, so none of these belongs to a starting Pod.
+        orphans = veth_names - self._ifnames()
+        await in_thread(partial(veth.remove, orphans))
+
+        recorded = self._ifnames()  # more Pods may have started meanwhile
         for endpoint in self._objects.all(NetworkEndpoint):
-            if endpoint.spec.node_name == self._node and endpoint.spec.host_interface not in known:
+            if endpoint.spec.node_name == self._node and endpoint.spec.host_interface not in recorded:
                 await self._withdraw(endpoint)
 
     def _ifnames(self) -> set[str]:
@@ -167,23 +173,28 @@ class Attachments:
         pod = request.pod
         try:
             async with asyncio.timeout(self._timeout_s):
+                # The controllers allocate the address.
                 interface, subnet = await self._until(pod, lambda: self._address(pod))
                 record = _record(request.container, pod, interface)
                 await in_thread(partial(self._make, record, subnet, netns))
+
+                # The NetworkEndpoint makes the node's reconciler attach the veth, and mark it Ready.
                 await self._publish(record)
                 await self._until(pod, lambda: self._is_connected(record))
         except TimeoutError:
-            raise CniError(cni_spec_messages.TRY_AGAIN, f"{pod}: {self._missing(pod)}") from None
+            raise CniError(cni_spec_messages.TRY_AGAIN, f"{pod}: {self._why_not_connected(pod)}") from None
         except StoreError as error:
             raise CniError(cni_spec_messages.TRY_AGAIN, f"{pod}: {error}") from error
         except (OSError, NetlinkError) as error:
             raise CniError(cni_spec_messages.IO_FAILURE, f"{pod}: make the interface: {error}") from error
+
         address = IPv4Address(record.address)
         return cni_spec_messages.result(request, record.host_ifname, record.mac, address, subnet.spec.cidr)
 
     def _make(self, record: Record, subnet: Subnet, netns: Path) -> None:
         """Write the record and create the Pod's veth pair. It blocks."""
         self._records.write(record)  # first, so that the next daemon finds what this one did not finish
+
         cidr = subnet.spec.cidr
         veth.make(
             PodLink(
@@ -205,20 +216,23 @@ class Attachments:
         wanted = _endpoint(record, self._node)
         while True:
             try:
-                self._reconciler.informer.learn(await self._store.create(wanted))
+                created = await self._store.create(wanted)
+                self._reconciler.informer.learn(created)  # sooner than the watch would tell it
                 return
             except AlreadyExists:
-                old = self._endpoint(record, of_any=True)
-                if old is not None and old.spec.node_name == self._node:
-                    await self._withdraw(old)
+                predecessor = self._endpoint(record, of_any=True)
+                if predecessor is not None and predecessor.spec.node_name == self._node:
+                    await self._withdraw(predecessor)
                 else:  # another node disconnects it, or Kubernetes removes it with its Pod
                     await asyncio.sleep(_PREDECESSOR_S)
 
     async def _remove(self, container: str) -> None:
+        """Remove a container's veth, then its NetworkEndpoint, and last its record."""
         record = self._records.get(container)
         if record is None:
             return
         await in_thread(partial(veth.remove, [record.host_ifname]))
+
         try:
             async with asyncio.timeout(_PUBLISH_S):
                 if not self._reconciler.informer.has_synced:
@@ -253,15 +267,17 @@ class Attachments:
         return tenancy.into_subnet(self._objects, namespace, interface.spec.subnet, self._reconciler.tenancy)
 
     def _interface(self, pod: PodName) -> NetworkInterface | None:
-        found = self._objects.get(NetworkInterface, _interface_name(pod), pod.namespace)
-        return found if found and found.spec.pod_ref.uid == pod.uid else None
+        interface = self._objects.get(NetworkInterface, _interface_name(pod), pod.namespace)
+        return interface if interface and interface.spec.pod_ref.uid == pod.uid else None
 
     def _endpoint(self, record: Record, *, of_any: bool = False) -> NetworkEndpoint | None:
         """Return the container's NetworkEndpoint, or None. With `of_any`, also accept one of the same name
         that belongs to another sandbox or Pod.
         """
-        found = self._objects.get(NetworkEndpoint, _interface_name(record.name), record.namespace)
-        return found if found and (of_any or found.spec.host_interface == record.host_ifname) else None
+        endpoint = self._objects.get(NetworkEndpoint, _interface_name(record.name), record.namespace)
+        if endpoint is None or of_any:
+            return endpoint
+        return endpoint if endpoint.spec.host_interface == record.host_ifname else None
 
     def _is_connected(self, record: Record) -> bool:
         endpoint = self._endpoint(record)
@@ -272,7 +288,7 @@ class Attachments:
         interface = self._interface(record.name)
         return interface is not None and interface.status.address == record.address
 
-    def _missing(self, pod: PodName) -> str:
+    def _why_not_connected(self, pod: PodName) -> str:
         """Return a text that says what the Pod is still waiting for."""
         interface = self._interface(pod)
         if not self._reconciler.informer.has_synced:
@@ -282,13 +298,16 @@ class Attachments:
         refusal = self._refusal(interface)
         if refusal:
             return str(refusal)
+
         endpoint = self._objects.get(NetworkEndpoint, interface.name, interface.namespace)
         reason = self._reconciler.policy_barrier.reason(endpoint.key) if endpoint else ""
         if reason:
             return reason
-        for state in (each.status.condition("Ready") for each in (interface, endpoint) if each):
-            if state is not None and state.status != "True":
-                return state.message or state.reason
+
+        for resource in (interface, endpoint):
+            ready = resource.status.condition("Ready") if resource else None
+            if ready is not None and ready.status != "True":
+                return ready.message or ready.reason
         return "its interface is not connected yet (see the log of juneau's node daemon)"
 
     # Waiting
@@ -299,17 +318,19 @@ class Attachments:
         waiting = self._waiting.setdefault(key, set())
         changed = asyncio.Event()
         waiting.add(changed)
+
         try:
-            while not (found := find()):
+            while not (result := find()):
                 changed.clear()
                 await changed.wait()
-            return found
+            return result
         finally:
             waiting.discard(changed)
             if not waiting:
                 self._waiting.pop(key, None)
 
     def _on_change(self, old: res.Resource | None, new: res.Resource | None) -> None:
+        """Wake the requests that this change may let go on."""
         match new or old:
             case NetworkInterface() | NetworkEndpoint() as changed:
                 concerned = [self._waiting.get(f"{changed.namespace}/{changed.name}", set())]
@@ -317,8 +338,10 @@ class Attachments:
                 concerned = list(self._waiting.values())
             case _:
                 return
-        for event in set[asyncio.Event]().union(*concerned):
-            event.set()
+
+        for events in concerned:
+            for event in events:
+                event.set()
 
     def _lock(self, container: str) -> asyncio.Lock:
         return self._locks.setdefault(container, asyncio.Lock())

@@ -81,11 +81,13 @@ class CniServer:
             except (OSError, TimeoutError) as error:
                 log.warning("read a request of the CNI plugin: %r", error)
                 return
+
             try:
                 answer = await self._answer(data, descriptors)
             finally:
                 for descriptor in descriptors:
                     os.close(descriptor)
+
             with suppress(OSError):  # the runtime has killed the plugin
                 client.send(json.dumps(answer).encode())
 
@@ -107,15 +109,9 @@ class CniServer:
     async def _carry_out(self, request: Request, descriptors: list[int]) -> dict[str, Any]:
         match request.command:
             case "ADD" if descriptors:
-                began = time.monotonic()
-                if request.lacks_annotations:
-                    completed = await self._attachments.look_up(request)
-                    if completed is None:
-                        return {"delegate": True}
-                    request = completed
-                result = await self._attachments.add(request, Path(f"/proc/self/fd/{descriptors[0]}"))
-                log.info("%s is connected after %d ms", request.pod, (time.monotonic() - began) * 1000)
-                return result
+                # The plugin passes the Pod's network namespace as a descriptor.
+                netns = Path(f"/proc/self/fd/{descriptors[0]}")
+                return await self._add(request, netns)
             case "DEL":
                 await self._attachments.delete(request.container)
             case "CHECK":
@@ -124,6 +120,18 @@ class CniServer:
                 text = f"CNI_COMMAND {request.command}: unknown, or the network namespace is missing"
                 raise CniError(cni_spec_messages.BAD_ENVIRONMENT, text)
         return {}
+
+    async def _add(self, request: Request, netns: Path) -> dict[str, Any]:
+        began = time.monotonic()
+        if request.lacks_annotations:
+            completed = await self._attachments.look_up(request)
+            if completed is None:  # the Pod is in no VPC, so the cluster's own plugin connects it
+                return {"delegate": True}
+            request = completed
+
+        result = await self._attachments.add(request, netns)
+        log.info("%s is connected after %d ms", request.pod, (time.monotonic() - began) * 1000)
+        return result
 
 
 async def _receive(client: socket.socket) -> tuple[bytes, list[int]]:

@@ -69,6 +69,8 @@ class PolicyBarrier:
         if key not in queued:
             yield
             return
+
+        # The event leaves `_queued`, so that a further change of this object gets a new one.
         self._running[key] = queued.pop(key)
         if not queued:
             del self._queued[key.namespace]
@@ -113,6 +115,8 @@ class PolicyBarrier:
         return f"the node cannot enforce the NetworkPolicies of namespace {key.namespace} yet: {cause}"
 
     async def _wait(self, key: Key, wait: _Wait) -> None:
+        """Wait until the node enforces all policies that exist now, and then let the Pod in."""
+        # A watch may lag, so first bring the informer cache up to date with the API server.
         delay = _RETRIES.first_s
         while True:
             try:
@@ -123,14 +127,19 @@ class PolicyBarrier:
                 wait.error = str(error)
                 is_defect = not isinstance(error, StoreError)
                 log.warning("%s: list its namespace's NetworkPolicies: %s", key, error, exc_info=is_defect)
-                await asyncio.sleep(delay + (error.seconds if isinstance(error, StoreError) else 0))
+
+                retry_after_s = error.seconds if isinstance(error, StoreError) else 0
+                await asyncio.sleep(delay + retry_after_s)
                 wait.error = ""
                 delay = _RETRIES.after(delay)
+
+        # Then wait until what the cache has is in the BPF maps.
         await self._applied(key.namespace)
         objects = self._informer.objects
         if objects.inside(NetworkPolicy, key.namespace) or any(objects.keys(ClusterNetworkPolicy)):
             await self._informer.wait_watching(Namespace)  # they may select Namespaces
-            await self._applied("")
+            await self._applied("")  # Namespaces and ClusterNetworkPolicies
+
         wait.task = None
         self._on_open(key)
 

@@ -104,11 +104,13 @@ class NodeReconciler:
         self._only_used = only_used
         self._domain = domain
         self.tenancy = tenancy
+
         selectors = watch_scope.selectors(name) if only_used else None
         self._informer = Informer(store, (*view_builder.KINDS, NetworkEndpoint), self._on_change, selectors)
         self._scope = watch_scope.WatchScope(
             self._informer.objects, name, carries_default=service_cidr is not None
         )
+
         self._queue = TimedQueue(self._informer.objects)
         self._is_queueing = False
         """Whether changed objects are added to the work queue. It is False until the first view is being
@@ -117,6 +119,7 @@ class NodeReconciler:
         self._selection = WatchUpdater(self._informer, self._scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
+
         self._nics: dict[Key, Nic] = {}
         self._deleted: dict[Key, dict[str, str]] = {}
         """The uids of objects that have left the informer cache but may still be in the view, by queue key
@@ -127,6 +130,7 @@ class NodeReconciler:
         """The keys of this node's ordinary Pods that use a port from the range of probe ports themselves.
         Packets to such an address and port are not redirected to a VPC Pod as probes.
         """
+
         self._restorations = 0
         self._restore_problem = ""
         self._synced = asyncio.Event()
@@ -158,8 +162,11 @@ class NodeReconciler:
             if self._only_used and not self._attached.is_set():
                 await self._selection.complete()
             self._listed.set()
+
+            # During a handover, another daemon has the node until here.
             await self._attached.wait()
             await self._sync()
+
             for _ in range(_WORKERS):
                 group.create_task(self._work())
             group.create_task(self._selection.run())
@@ -197,7 +204,7 @@ class NodeReconciler:
         """
         seen = {kind.__name__: version for kind, version in self._informer.seen.items()}
         parts = self._queue, self._selection, self.policy_barrier
-        is_idle = self._synced.is_set() and all(each.is_idle for each in parts)
+        is_idle = self._synced.is_set() and all(part.is_idle for part in parts)
         return {"idle": is_idle, "seen": seen, "view_age_s": self._informer.age_s}
 
     def applied(self) -> AsyncIterator[dict[str, Any]]:
@@ -220,6 +227,7 @@ class NodeReconciler:
         self._scope.on_change(old, new)
         if not self._is_queueing:
             return
+
         self._tenancy_changes.on_change(old, new)
         self.policy_barrier.on_change(old, new)
         if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
@@ -248,20 +256,23 @@ class NodeReconciler:
             self._deleted.setdefault(key, {}).setdefault(old.key.kind, old.metadata.uid)
 
     def _queue_affected(self, old: Resource | None, new: Resource | None) -> None:
+        """Queue the changed object, and those whose place in the view depends on it."""
         changed = new or old
         match changed:
             case res.NetworkInterface():
                 self._queue.add(_pod_of(changed))
             case res.Subnet() if old is None:
                 self._queue.add(changed.key)
+                # Each kind has its own watch, so Pods may have arrived before their Subnet.
                 for interface in self._informer.objects.referring(res.NetworkInterface, changed):
-                    self._queue.add(_pod_of(interface))  # the store reports each kind on its own
+                    self._queue.add(_pod_of(interface))
                 for pod in self._informer.objects.referring(res.Pod, changed):
                     self._queue.add(pod.key)
             case res.Namespace() if old is None or new is None:
                 self._queue.add(_NAMESPACES)
                 self._queue.add(changed.key)
             case res.ServiceNATAttachment() if new is None and self._may_be_relabelled(changed):
+                # It may return at once through another watch, so its removal waits.
                 asyncio.get_running_loop().call_later(_RELABEL_S, self._queue.add, changed.key)
             case Resource():
                 self._queue.add(changed.key)
@@ -295,6 +306,8 @@ class NodeReconciler:
     async def _sync(self) -> None:
         """Do the initial resync, before single changes are applied."""
         self._node.view = await self._first_view()
+
+        # Pods that an earlier daemon has connected must be known before the resync, or it would detach them.
         for endpoint in self._informer.objects.all(NetworkEndpoint):
             if endpoint.spec.node_name == self._name:
                 self._queue.add(endpoint.key)  # to report its status, or to retry
@@ -302,6 +315,7 @@ class NodeReconciler:
                     nic = self._nic(endpoint) if _is_connected(endpoint) else None
                     if nic:
                         self._add_nic(endpoint, nic)
+
         for pod in self._informer.objects.all(res.Pod):
             await self._reserve(pod.key, pod)
         await self._compare("connect the interfaces of Pods")
@@ -325,11 +339,12 @@ class NodeReconciler:
             restored = await self._node.restore()
             self._restore_problem = ""
         except Exception as error:  # the other process may still be removing things, so retry later
-            if str(error) != self._restore_problem:
+            if str(error) != self._restore_problem:  # once, and not at each retry
                 is_defect = not isinstance(error, PlaneError)
                 log.error("restore what another process has removed: %s", error, exc_info=is_defect)
             self._restore_problem = str(error)
             return
+
         if restored:
             self._restorations += 1
             log.warning("restored what another process has removed: %s", "; ".join(restored))
@@ -375,6 +390,7 @@ class NodeReconciler:
         resource = objects.at(key) if key != _NAMESPACES else None
         if key.kind == res.Pod.__name__:
             await self._reserve(key, resource)
+
         if key == _NAMESPACES:
             self._node.set_namespaces(view_builder.namespaces(objects))
         elif self._only_used and resource is not None and await self._selection.must_wait(resource):
@@ -390,36 +406,45 @@ class NodeReconciler:
         """
         if resource is not None and self._is_gone(resource):
             return
+
         objects = self._informer.objects
         view = self._node.view
         name = (key.namespace, key.name) if key.namespace else key.name
+
+        # A Pod's key also stands for its NetworkInterface. A kind derives one model object from a source.
         sources = {key.kind: resource}
         if key.kind == res.Pod.__name__:
             sources["NetworkInterface"] = next(iter(objects.referring(res.NetworkInterface, key)), None)
-        failed: list[PlaneError] = []
         kinds = [kind for kind in KINDS if kind.resource.__name__ in sources]
-        deleted = self._deleted.pop(key, {})
+        errors: list[PlaneError] = []  # raised at the end, so that a full map does not stop the other kinds
+
+        # An object that was deleted and created again inherits nothing, so the old one is removed first.
+        deleted_uids = self._deleted.pop(key, {})
         for kind in kinds:
             source = sources[kind.resource.__name__]
-            uid = deleted.get(kind.resource.__name__)
-            is_replaced = uid is not None and source is not None and source.metadata.uid != uid
+            deleted_uid = deleted_uids.get(kind.resource.__name__)
+            is_replaced = (
+                deleted_uid is not None and source is not None and source.metadata.uid != deleted_uid
+            )
             known = view.all(kind.item).get(name)
             if is_replaced and known:
-                with postponed(PlaneError, failed):
+                with postponed(PlaneError, errors):
                     await self._remove(known)
+
         for kind in kinds:
             source = sources[kind.resource.__name__]
             if source is not None and kind.condition and is_outdated(source, kind.condition):
                 continue  # the earlier version stays until the controller decides about this one
-            with postponed(PlaneError, failed):
+            with postponed(PlaneError, errors):
                 wanted = None if source is None else kind.make(source, objects, view)
                 known = view.all(kind.item).get(name)
                 if source is not None and wanted:
                     await self._put(wanted, source)
                 elif known:
                     await self._remove(known)
-        if failed:
-            raise failed[0]
+
+        if errors:
+            raise errors[0]
 
     async def _put(self, item: Named, source: Resource) -> None:
         async with self._id_lock(item):
@@ -466,11 +491,13 @@ class NodeReconciler:
             holder = self._node.view.subnet_by_vni.get(item.vni)
         if holder is None or holder.name == item.name:
             return True
+
         if source.is_deleted:
             return False
         cached = self._informer.objects.get(type(source), holder.name)
         if cached is not None and cached.metadata.uid == holder.uid and not cached.is_deleted:
             raise _NotYet(f"{cached} still has its id")
+
         await self._node.remove(holder)
         return True
 
@@ -482,8 +509,10 @@ class NodeReconciler:
         is asked only for the node's first Pod in it.
         """
         objects = self._informer.objects
-        if any(each.tenant == nic.tenant and at != key and objects.at(at) for at, each in self._nics.items()):
-            return
+        for other_key, other_nic in self._nics.items():
+            if other_key != key and other_nic.tenant == nic.tenant and objects.at(other_key):
+                return
+
         view = self._node.view
         subnet = view.subnet_by_vni[nic.tenant.subnet_id]
         vpc = view.vpcs[subnet.vpc]
@@ -508,38 +537,46 @@ class NodeReconciler:
     async def _connect(self, key: Key, endpoint: Any) -> None:
         """Connect or disconnect the interface of a Pod, as its NetworkEndpoint says; `endpoint` is None if
         that was deleted. The result of connecting is reported in the endpoint's status.
-
-        A new Pod is not connected until the node enforces the network policies that are older than it. Its
-        key is then queued again.
         """
-        wanted = self._nic(endpoint) if endpoint is not None else None
-        old = self._nics.get(key)
-        if old is not None:
+        nic = self._nic(endpoint) if endpoint is not None else None
+
+        # Detach an interface that is gone, has changed, or belongs to an earlier Pod of this name.
+        old_nic = self._nics.get(key)
+        if old_nic is not None:
             identities = self._node.identities
-            if old != wanted or identities.is_of_another(old.ifindex, endpoint.spec.pod_ref.uid):
+            if old_nic != nic or identities.is_of_another(old_nic.ifindex, endpoint.spec.pod_ref.uid):
                 del self._nics[key]
-                await self._node.detach(old.ifindex)
-        problem = self._node.problems.get(FIREWALL)
-        if wanted is None or _is_connected(endpoint):
+                await self._node.detach(old_nic.ifindex)
+
+        if nic is None:
             self.policy_barrier.forget(key)
-        elif problem:
-            await self._report(endpoint, status="False", reason="NotConnected", message=problem)
-            raise _NotYet(problem)
-        elif not self.policy_barrier.admits(endpoint):
             return
+
+        # A new Pod waits until the firewall and all older policies protect it. A running one stays connected.
+        is_new = not _is_connected(endpoint)
+        if is_new:
+            problem = self._node.problems.get(FIREWALL)
+            if problem:
+                await self._report(endpoint, status="False", reason="NotConnected", message=problem)
+                raise _NotYet(problem)
+            if not self.policy_barrier.admits(endpoint):
+                return  # the barrier queues the key again
+            await self._check_tenant(key, nic)
         else:
-            await self._check_tenant(key, wanted)
-        if wanted is not None:
-            self._add_nic(endpoint, wanted)
-            try:
-                await self._node.attach(wanted)
-            except PlaneError as error:
-                if not _is_connected(endpoint):  # a Pod that runs stays connected
-                    await self._report(endpoint, status="False", reason="NotConnected", message=str(error))
-                raise
-            if not _is_connected(endpoint):
-                await self._node.workers.wait_applied(wanted.tenant.vpc_id)
-            await self._report(endpoint, status="True", reason="Connected")
+            self.policy_barrier.forget(key)
+
+        self._add_nic(endpoint, nic)
+        try:
+            await self._node.attach(nic)
+        except PlaneError as error:
+            if is_new:
+                await self._report(endpoint, status="False", reason="NotConnected", message=str(error))
+            raise
+
+        # The report lets the containers start, so services such as DNS must answer by then.
+        if is_new:
+            await self._node.workers.wait_applied(nic.tenant.vpc_id)
+        await self._report(endpoint, status="True", reason="Connected")
 
     def _add_nic(self, endpoint: NetworkEndpoint, nic: Nic) -> None:
         self._node.identities.set(nic.ifindex, self._identity(self._owner(endpoint)))
@@ -584,6 +621,7 @@ class NodeReconciler:
             ifindex = socket.if_nametoindex(spec.host_interface)
         except OSError:
             return None
+
         view = self._node.view
         subnet = view.subnets.get(spec.subnet)
         if subnet is None or subnet.vpc not in view.vpcs:
@@ -593,6 +631,7 @@ class NodeReconciler:
             mac = Mac(spec.mac_address)
         except ValueError as error:
             raise _NotYet(f"{endpoint}: {error}") from error
+
         pod = self._owner(endpoint)
         tenant = view.tenant(subnet)
         ports = probe_ports.read(
@@ -624,7 +663,9 @@ def _own_ports(pod: res.Pod) -> set[tuple[IPv4Address, int]]:
     if pod.subnet != DEFAULT_SUBNET or pod.spec.host_network or pod.has_ended:
         return set()
     containers = *pod.spec.init_containers, *pod.spec.containers
-    ports = {port.container_port for each in containers for port in each.ports if port.protocol == "TCP"}
+    ports = {
+        port.container_port for container in containers for port in container.ports if port.protocol == "TCP"
+    }
     ports |= {port for _, port in probe_finder.calls(pod.to_json().get("spec", {}))}
     try:
         return {(IPv4Address(pod.status.pod_ip), port) for port in ports if port in probe_ports.ALL}
