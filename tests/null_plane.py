@@ -13,12 +13,14 @@ class NullPlane:
     settings = PlaneSettings()
     vxlan_ifindex = 0
     name_grants = None
+    limited_vpcs = 0
 
     @property
     def maps(self) -> NullPlane:
         return self
 
     dns_cache = maps
+    config = maps
 
     def replacing(self, *args: Any, **kwargs: Any) -> tuple[()]:
         return ()
