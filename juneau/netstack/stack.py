@@ -116,7 +116,7 @@ class Stack:
         self._output = IpOutput(link, limits, self.counters, rng, self.tcp.path_mtus)
         self._reassembler = Reassembler(limits, self.counters)
         self._udp = UdpLayer(link, limits, self.counters, self.events, self._output, self.addresses, rng)
-        self._unbound = UdpSocket(self._udp, Endpoint(0, 0), None)
+        self._unbound = UdpSocket(self._udp, Endpoint(0, 0), None)  # sends the datagrams of `send_udp`
         self._icmp = IcmpLayer(limits, self.counters, self._output, self.tcp, self._udp)
 
         self._observer: Observer | None = None
@@ -128,7 +128,7 @@ class Stack:
         """
         self._on_new_receive: Callable[[], None] | None = None
         """A callback that tells the driver when `receive` is replaced. The driver caches that attribute."""
-        self._odd_to_output = True  # ICMP and UDP get the extra packet of an odd budget; this alternates
+        self._datagrams_get_odd_packet = True  # ICMP and UDP take turns with TCP when a send budget is odd
         self.loopback = False
         """Whether the link returns the packets that the stack sends to itself.
 
@@ -179,8 +179,9 @@ class Stack:
         self._add_address(as_ip(ip))
 
     def _add_address(self, ip: int) -> None:
+        """Add `ip` to the stack's addresses. Raises Misuse if a host on this link cannot have it."""
         if is_martian(ip) and not (self.loopback and is_loopback(ip)):
-            is_valid_ipv6 = ip >> 128 == ANY_IPV6 >> 128
+            is_valid_ipv6 = ip >> 128 == ANY_IPV6 >> 128  # a marker above bit 127 tells IPv6 from IPv4
             shown = format_ip(ip) if is_valid_ipv6 else f"{ip:#010x}"
             raise Misuse(f"add address {shown}: not a unicast address")
 
@@ -210,8 +211,10 @@ class Stack:
     # Packets in
 
     def _receive(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool = False) -> None:
-        """Process one IP packet: here if it is valid IPv4 for this stack, is no fragment and has no options,
-        and otherwise in `_receive_general`.
+        """Check the header of an IP packet, and pass its payload to TCP, UDP or ICMP.
+
+        Only the usual packet is handled here: valid IPv4 for this stack, unfragmented and without options.
+        All others go to `_receive_general`.
 
         This is the fast path, so the checks are written out in one condition, without calls.
         """
@@ -226,11 +229,11 @@ class Stack:
 
         # The 16-bit words of a valid header add up to a multiple of 0xFFFF (RFC 1071).
         header_sum = 256 * (version_ihl + ttl) + tos + proto + total_length + ident + flags_offset + checksum
-        header_sum += src + dst
+        header_sum += src + dst  # modulo 0xFFFF, a 32-bit value equals the sum of its halves
 
         if not (
             version_ihl == _IPV4_WITHOUT_OPTIONS
-            # It is for this stack.
+            # It is for this stack, which may be set to serve every unicast address (`any_source`).
             and (
                 dst in self.addresses or (self._udp.any_source and dst < _IPV4_MULTICAST and dst >> 24 != 127)
             )
@@ -259,7 +262,7 @@ class Stack:
         if proto == PROTO_TCP:
             self.tcp.receive(src, dst, tos, payload, path, now, csum_ok)
         elif proto == PROTO_UDP:
-            if not self._udp.receive(src, dst, payload, path, now, csum_ok):
+            if not self._udp.receive(src, dst, payload, path, now, csum_ok):  # the port is closed
                 self._icmp.send_error(IcmpErrorKind.PORT, _make_header(fields), packet, path, now)
         else:
             self._deliver(_make_header(fields), payload, packet, path, now, csum_ok=csum_ok)
@@ -314,7 +317,7 @@ class Stack:
         csum_ok: bool,
         is_reassembled: bool,
     ) -> None:
-        """Process what follows the fixed header of a packet with valid addresses."""
+        """Deliver a packet whose addresses are checked, after IPv6 extension headers and reassembly."""
         if isinstance(header, ipv6.Ipv6Header):
             try:
                 header = ipv6.parse_extensions(header, packet)
@@ -434,18 +437,18 @@ class Stack:
         If one half is not used up, the other gets the rest. TCP may add a few packets, such as ACKs.
         """
         self._output.now = now
-        if not self._output.queue:
+        if not self._output.queue:  # no ICMP or UDP packets wait
             packets = self.tcp.take_packets(now, budget)
         else:
             # The odd packet goes to each side in turn, so that a budget of 1 starves neither.
             datagram_share = budget // 2
-            if self._odd_to_output:
+            if self._datagrams_get_odd_packet:
                 datagram_share += budget % 2
-            self._odd_to_output = not self._odd_to_output
+            self._datagrams_get_odd_packet = not self._datagrams_get_odd_packet
 
             packets = self._output.take(datagram_share)
             packets += self.tcp.take_packets(now, budget - len(packets))
-            packets += self._output.take(budget - len(packets))
+            packets += self._output.take(budget - len(packets))  # what TCP has left of its half
 
         self.counters.values["ip.sent"] += len(packets)
         if self._observer is not None:

@@ -68,11 +68,11 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 
 class ConnectionDataPump:
     __slots__ = (
-        "_burst_at", "_burst_writes", "_context", "_delivered_at", "_eof_received", "_in_context",
-        "_is_buffered_protocol", "_read_ahead_until", "_read_scheduled", "_scheduler", "_started",
-        "_takes_views", "_transport", "_writes_since_read", "closing", "conn", "eof_written", "high_water",
-        "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk",
-        "resets_on_close", "snd_limit",
+        "_burst_writes", "_context", "_eof_received", "_in_context", "_is_buffered_protocol",
+        "_read_ahead_until", "_read_scheduled", "_scheduler", "_started", "_takes_views", "_transport",
+        "_wakes_at_burst", "_wakes_at_delivery", "_writes_since_read", "closing", "conn", "eof_written",
+        "high_water", "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused",
+        "read_chunk", "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -92,7 +92,7 @@ class ConnectionDataPump:
         """
         self._scheduler = scheduler
         self._context = None if context is None else context.copy()
-        self._in_context = False
+        self._in_context = False  # a callback of the protocol is running in `_context`
         self.conn = conn
         self._transport = transport
 
@@ -101,8 +101,8 @@ class ConnectionDataPump:
         self.paused = False
         self._started = False  # connection_made has run
         self._read_scheduled = False
-        self._read_ahead_until = 0
-        self._delivered_at = 0  # the value of `Scheduler.wakes` after the last data or connection_made
+        self._read_ahead_until = 0  # until this time, a StreamReader may fetch data without waiting
+        self._wakes_at_delivery = 0  # tells whether the loop has run since the last data or connection_made
         self._eof_received = False
 
         # Writing
@@ -112,17 +112,17 @@ class ConnectionDataPump:
         self.protocol_paused = False
         self.eof_written = False
         self._writes_since_read = 0
-        self._burst_at = -1  # the value of `Scheduler.wakes` at the last write after the peer's FIN
-        self._burst_writes = 0  # the writes at that value, and so in one loop iteration
+        self._wakes_at_burst = -1  # identifies the loop iteration of the last write after the peer's FIN
+        self._burst_writes = 0  # the number of writes in that iteration
 
         # Ending
         self.closing = False
         self.resets_on_close = False  # SO_LINGER is 0
-        self.is_like_kernel = False  # an abort ends with FIN
+        self.is_like_kernel = False  # if set, an abort ends with FIN instead of RST
         self.lost = 0  # 1 once connection_lost is scheduled; each later write adds 1
 
         self.set_protocol(protocol)
-        conn.user = self
+        conn.user = self  # the connection's events now come to this object
 
     def start(self, waiter: asyncio.Future[None] | None = None) -> None:
         """Call the protocol's `connection_made`, and start reading. As in asyncio, a callback does so later.
@@ -176,12 +176,13 @@ class ConnectionDataPump:
         self._schedule_read()
 
     def on_readable(self) -> None:
+        """Pass newly received data, EOF or an error to the protocol, unless it cannot take any now."""
         if not self._started or self.paused or self.closing or self._read_scheduled:
             return
 
         if self.conn.rcv.chunks.size:
             self._read_data()
-        elif self._scheduler.has_iterated_since(self._delivered_at):
+        elif self._scheduler.has_iterated_since(self._wakes_at_delivery):
             self._read_end()
         else:
             # As with a kernel socket, the tasks that the last data has woken run before EOF is reported.
@@ -194,24 +195,26 @@ class ConnectionDataPump:
             self._start_reading()
 
     def _begin_for_task(self, protocol: asyncio.BaseProtocol, waiter: asyncio.Future[None]) -> None:
+        """Call `connection_made`, wake the task that awaits `waiter`, and then start reading."""
         try:
             self._call(protocol.connection_made, self._transport)
         finally:
             if not waiter.done():
                 waiter.set_result(None)
-            self._read_soon()
+            self._read_soon()  # holds back data until that task has run, as it may start TLS
             self._start_reading()
 
     def _start_reading(self) -> None:
+        """Begin to deliver data after `connection_made`, and catch up on what has happened before it."""
         self._started = True
-        self._delivered_at = self._scheduler.wakes
+        self._wakes_at_delivery = self._scheduler.wakes
 
-        if getattr(self.protocol, "takes_views", False):  # our streams read at once, as on uvloop
+        if getattr(self.protocol, "takes_views", False):  # juneau's own streams read at once, as on uvloop
             self.on_readable()
         else:  # as on asyncio's loop, a task that `connection_made` has started runs first
             self._read_soon()
 
-        # `on_closed` has ignored an end before `connection_made`.
+        # If the connection ended before `connection_made`, that event was ignored. Repeat it.
         if self.conn.close_reason is not None:
             self.on_closed(self.conn.close_reason)
 
@@ -227,6 +230,7 @@ class ConnectionDataPump:
             self._scheduler.loop.call_soon(self._read_scheduled_now)
 
     def _read_scheduled_now(self) -> None:
+        """Do the read that `_read_soon` has scheduled: deliver data, or else report EOF or an error."""
         self._read_scheduled = False
         if self.paused or self.closing:
             return
@@ -249,12 +253,16 @@ class ConnectionDataPump:
             self._read_ahead_until = deadline  # `_read_data` has renewed it, which could starve other tasks
 
     def _read_data(self) -> None:
-        """Deliver up to `read_chunk` bytes, or to a BufferedProtocol as many as fit its buffer. Further data
-        and EOF wait for the next loop iteration.
+        """Deliver one chunk of received data to the protocol, and schedule the next read.
+
+        A chunk is up to `read_chunk` bytes, or what fits the buffer of a BufferedProtocol. Further data and
+        EOF wait for the next loop iteration.
         """
         conn = self.conn
         scheduler = self._scheduler
         rcv = conn.rcv
+
+        # If much data waits, a StreamReader may for a short time fetch more by itself (`read_ahead`).
         self._read_ahead_until = scheduler.clock() + QUICK_US if rcv.chunks.size > READ_CHUNK else 0
 
         # A protocol that has answered the last data with one write will probably do so again.
@@ -270,14 +278,14 @@ class ConnectionDataPump:
             self._deliver(conn)
         finally:
             self._read_scheduled = was_scheduled
-        self._delivered_at = scheduler.wakes
+        self._wakes_at_delivery = scheduler.wakes
 
         if conn.in_ready_queue:
             scheduler.wake()  # the window has opened, so a window update may be due
 
         if self.paused:
             return
-        if not self._takes_views:
+        if not self._takes_views:  # any protocol but that of a StreamReader
             # asyncio calls `data_received` once in a loop iteration. A scheduled read holds back what
             # arrives until the next. A StreamReader hides the calls, so it needs no such delay.
             self._read_soon()
@@ -315,7 +323,8 @@ class ConnectionDataPump:
             self._fatal_error(exc, "Fatal error: the protocol failed to process received data.")
 
     def _fill_buffer(self, conn: TcpConnection, protocol: asyncio.BufferedProtocol) -> None:
-        buffer: Any = protocol.get_buffer(-1)
+        """Copy as much received data as fits into the buffer of a BufferedProtocol."""
+        buffer: Any = protocol.get_buffer(-1)  # any size will do
         if not len(buffer):
             raise RuntimeError("get_buffer() returned an empty buffer")
 
@@ -328,6 +337,7 @@ class ConnectionDataPump:
         protocol.buffer_updated(filled)
 
     def _on_eof(self) -> None:
+        """Call the protocol's `eof_received`, and close the transport unless that returns a true value."""
         self._eof_received = True
         protocol: Any = self.protocol
         try:
@@ -380,10 +390,10 @@ class ConnectionDataPump:
         if self._scheduler.buffers_adapt and send_buffer_bytes == SND_LIMIT:
             send_buffer_bytes = conn.send_buffer(send_buffer_bytes)
         if snd.queue.end - snd.una > send_buffer_bytes:
-            conn.want_writable = True
+            conn.want_writable = True  # asks for `on_writable` when the queue shrinks
             self._maybe_pause()
 
-        if conn.rcv.fin_seq is not None:
+        if conn.rcv.fin_seq is not None:  # the peer has sent FIN, and may no longer read
             self._on_write_after_fin()
 
     def send_all(self, pieces: list[BytesLike]) -> None:
@@ -401,21 +411,23 @@ class ConnectionDataPump:
         self.send(pieces[-1])
 
     def _on_write_after_fin(self) -> None:
-        """Let a loop of `write` and `drain` notice that the peer has closed.
+        """Briefly pause a task that writes without ever yielding, so that it can learn that the peer is gone.
 
         A FIN does not say whether the peer still reads; only its ACK or RST for our data does. A kernel gets
         that answer while the task writes, but the stack needs the event loop
         (docs/decisions/0062-transports.md).
         """
-        # Only very many writes in one loop iteration show a task that never yields.
-        if self._burst_at != self._scheduler.wakes:
-            self._burst_at = self._scheduler.wakes
+        # Count the writes of this loop iteration (`wakes` changes from one to the next). Only very many show
+        # a task that never yields.
+        if self._wakes_at_burst != self._scheduler.wakes:
+            self._wakes_at_burst = self._scheduler.wakes
             self._burst_writes = 0
         self._burst_writes += 1
         if self._burst_writes < WRITES_AFTER_FIN or self._burst_writes < self.high_water / 4:
             return
 
-        # A protocol with its own `pause_writing` would take the call for a sign of a slow reader.
+        # Pause only asyncio's streams, where this just blocks `drain`. A protocol with its own
+        # `pause_writing` would take the call for a sign of a slow reader.
         bound_method = getattr(self.protocol, "pause_writing", None)
         pause_writing = getattr(bound_method, "__func__", None)
         only_drain_waits = pause_writing is asyncio.StreamReaderProtocol.pause_writing
@@ -453,11 +465,12 @@ class ConnectionDataPump:
             self._report(exc, f"protocol.{method}() failed")
 
     def on_writable(self) -> None:
+        """Resume the protocol's writing or finish a pending `close`, now that the send queue has shrunk."""
         self._maybe_resume()  # the protocol may write or close here
         if self.lost:
             return
         if self.buffered():
-            self.conn.want_writable = True
+            self.conn.want_writable = True  # each request gives only one event
         elif self.closing:
             self._close_connection(None)
 
@@ -471,6 +484,7 @@ class ConnectionDataPump:
     # Ending
 
     def close(self) -> None:
+        """Stop reading, and close the connection once the write buffer is empty."""
         if self.closing:
             return
         self.closing = True
@@ -483,8 +497,9 @@ class ConnectionDataPump:
             self._fail()  # the write buffer can never be sent
 
     def abort(self, error: BaseException | None, *, sends_fin: bool) -> None:
-        """End the connection: drop the write buffer, but still send the data in the send buffer, as a kernel
-        does.
+        """End the connection without waiting for the transport's write buffer, which is dropped.
+
+        The front of the send queue stands for data that a kernel would have accepted, so it is still sent.
 
         FIN follows if `sends_fin` is true, otherwise RST. If SO_LINGER is 0, the connection is reset at once
         in both cases. The protocol's `connection_lost` gets `error`.
@@ -501,7 +516,7 @@ class ConnectionDataPump:
         if sends_fin:
             self._close_connection(error)
         elif self.resets_on_close or not conn.send_queue_bytes or conn.close_reason is not None:
-            self._reset(error)
+            self._reset(error)  # there is no data to wait for
         else:
             self._finish(error)
             DelayedReset(self._scheduler, conn)  # it takes over the connection until the data is sent
@@ -511,14 +526,15 @@ class ConnectionDataPump:
         if self.lost or not self._started or reason is CloseReason.NORMAL:
             return
 
-        waits_to_write = self.protocol_paused or self.buffered() > 0
-        if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or waits_to_write:
+        has_blocked_writer = self.protocol_paused or self.buffered() > 0
+        if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or has_blocked_writer:
             # Our side has ended it, or a writer would wait for ever. Fail now, after the received data.
             while self.is_reading() and self.conn.recv_queue_bytes:
                 self._read_data()
             self._fail()
         elif self.paused and self._is_drained_stream():
-            # No read will follow, but programs of earlier releases wait for the error.
+            # Reading is paused, so no read will find the error. Programs written for earlier releases
+            # expect it even so.
             self._fail()
         else:
             # As with a kernel socket, the next read or write gets the error.
@@ -580,6 +596,7 @@ class ConnectionDataPump:
         self._scheduler.loop.call_soon(self._call_connection_lost, error)
 
     def _call_connection_lost(self, error: BaseException | None) -> None:
+        """Call the protocol's `connection_lost`, and then let go of the protocol and the transport."""
         try:
             if self.protocol is not None:
                 self._call(self.protocol.connection_lost, error)

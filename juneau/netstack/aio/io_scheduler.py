@@ -45,7 +45,7 @@ CONTENDED_BYTES: Final = 100_000
 """The bytes after which a stack stops sending for this loop iteration, if other stacks of the same loop are
 sending too. This is about two GSO packets.
 """
-_STEP: Final = 2
+_PACKETS_PER_STEP: Final = 2
 """The number of packets that a stack sends between two checks of CONTENDED_BYTES."""
 CONTENDED_FOR: Final = 50 * MILLISECOND
 """The microseconds for which bursts are limited to CONTENDED_BYTES, after two different stacks of a loop have
@@ -101,38 +101,45 @@ class Scheduler:
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], Micros],
     ) -> None:
+        """Run `stack` on `loop`, and pass its outgoing packets to `send`.
+
+        The unit of work is to *settle*: deliver the stack's events, send its packets, and arm its timer.
+        """
         self.stack = stack
         self.loop = loop
         self.clock = clock
         self._send = send
 
-        self.burst = TX_BURST_TSO if stack.link.tso else TX_BURST
-        self.contention: Contention | None = None
+        # Sending
+        self.burst = TX_BURST_TSO if stack.link.tso else TX_BURST  # the most packets to send in one go
+        self.contention: Contention | None = None  # tells whether other stacks of the loop are sending
         self.buffers_adapt = stack.tcp.buffers_adapt
-        self._is_paused = False
-        self._is_yielding = False
+        self._is_paused = False  # no packets are taken until `pause(False)`
+        self._is_yielding = False  # none are taken in this loop iteration, to give other stacks a turn
 
-        self._settling = False
-        self._must_settle_again = False  # settle was called while settling
-        self._scheduled = False
+        # When to settle
+        self._settling = False  # events are being delivered or packets sent, which must not nest
+        self._must_settle_again = False  # a nested call was turned away
+        self._scheduled = False  # a callback that settles is waiting in the loop
         self.wakes = 0
         """The number of callbacks that `wake` has scheduled so far. It only grows, and `has_iterated_since`
         uses it to tell whether the loop has run.
         """
         self._expected_writes = 0  # connections that will probably answer the last packets with one write
 
-        self._deferred = False  # timeouts will be handled after the link was read
+        # The one timer for all of the stack's timeouts
+        self._timeouts_deferred = False  # overdue timeouts wait until incoming packets were read
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Micros = NEVER
         self._settled_at: Micros = NEVER
-        self._quiet_settles = 0  # how many more until the stack counts as busy
+        self._timer_checks_left = 0  # how many more settles check whether the timer can be cancelled
         self.is_closed = False
 
     def settle(self) -> None:
-        """Deliver events, send packets, arm the timer.
+        """Do the work that received packets have caused: deliver events, send packets, and arm the timer.
 
-        If there were events, packets are sent later in this loop iteration, when the application has run:
-        its response then carries the ACK. ACKs of bulk data are sent first, before events are delivered.
+        If there were events, packets are sent later in this loop iteration, when the application has run: its
+        response then carries the ACK. ACKs of bulk data are sent first, before events are delivered.
         """
         if self._settling or self.is_closed:
             self._must_settle_again = True  # the link has delivered a reply from inside `send`
@@ -144,21 +151,23 @@ class Scheduler:
             self._settle(self.clock())
             return
 
-        # During delivery, connections call `expect_one_write`.
+        # The delivery counts the connections that will probably respond with a single write. If there is just
+        # one, and nothing else is due before the timer, we can save scheduling a callback.
         self._expected_writes = 0
         self._deliver_all()
         if self._expected_writes == 1 and self.stack.quiet_until(self._timer_at):
-            return  # the write will settle; if none comes, the timer sends the ACK
+            return  # `on_write` sends the response; if none comes, the timer sends the ACK
 
         # Otherwise all responses leave together, after the application has run.
         self._expected_writes = 0
         self.wake()
 
     def _deliver_all(self) -> None:
+        """Pass each of the stack's pending events to the application's object that handles it."""
         events: list[Any] = self.stack.events
-        self._settling = True
+        self._settling = True  # a handler that writes must not start a nested delivery
         try:
-            # A receiver may cause further events.
+            # A handler may cause further events.
             while events:
                 batch = events[:]
                 events.clear()
@@ -166,7 +175,7 @@ class Scheduler:
                     kind = type(event)
                     if kind is not Readable:
                         deliver(event)
-                    else:  # as in `deliver`, but without a call
+                    else:  # the most frequent event: `deliver` is inlined to save a call
                         user = event.conn.user
                         if user is not None:
                             user.on_readable()
@@ -215,6 +224,7 @@ class Scheduler:
         self._settle(self.clock())
 
     def _settle(self, now: Micros) -> None:
+        """Deliver the stack's events, send one burst of packets, and arm the timer for the next timeout."""
         if self._settling or self.is_closed:
             self._must_settle_again = True  # the link has delivered a reply from inside `send`
             return
@@ -226,16 +236,18 @@ class Scheduler:
         has_more = stack.wants_output and self._transmit(now)
         if self._must_settle_again or has_more:
             self._must_settle_again = False
-            self.wake()
+            self.wake()  # go on in the next loop iteration
 
-        # The first few settles after a pause also check whether the timer is still needed.
+        # A needless wake-up is costly for a mostly idle stack. So the first few calls after an idle time
+        # check whether the timer is still needed.
         if now - self._settled_at > PAUSE:
-            self._quiet_settles = QUIET_STEPS
+            self._timer_checks_left = QUIET_STEPS
         self._settled_at = now
-        if self._quiet_settles:
-            self._quiet_settles -= 1
+        if self._timer_checks_left:
+            self._timer_checks_left -= 1
             self._cancel_obsolete_timer(now)
 
+        # Move the timer if something is due before it. Packets that we may not send yet do not count.
         if not stack.quiet_until(self._timer_at):
             if self._is_paused or self._is_yielding:
                 self._arm(stack.next_timeout(can_send=False), now)
@@ -249,7 +261,7 @@ class Scheduler:
         if self._is_paused or self._is_yielding:
             return False
 
-        self._settling = True
+        self._settling = True  # the link may deliver a reply from inside `_send`, which must not nest
         try:
             is_contended = self.contention is not None and self.contention.on_send(id(self), now)
             if is_contended and self.stack.tcp.send_queue_bytes > CONTENDED_BYTES:
@@ -267,15 +279,15 @@ class Scheduler:
 
     def _transmit_short(self, now: Micros) -> bool:
         """Send a burst of about CONTENDED_BYTES. Return whether more packets may be waiting."""
-        count = size = 0
-        while count < self.burst and size < CONTENDED_BYTES:
-            packets = self.stack.take_packets(now, _STEP)
+        sent_packets = sent_bytes = 0
+        while sent_packets < self.burst and sent_bytes < CONTENDED_BYTES:
+            packets = self.stack.take_packets(now, _PACKETS_PER_STEP)
             if packets:
                 self._send(packets)
-            if len(packets) < _STEP:
+            if len(packets) < _PACKETS_PER_STEP:
                 return False
-            count += len(packets)
-            size += sum(len(piece) for packet in packets for piece in packet.payload)
+            sent_packets += len(packets)
+            sent_bytes += sum(len(piece) for packet in packets for piece in packet.payload)
         return True
 
     def _yield(self) -> None:
@@ -301,14 +313,14 @@ class Scheduler:
     def _cancel_obsolete_timer(self, now: Micros) -> None:
         """Cancel the timer if it would fire long before anything is due. The caller arms it again.
 
-        A busy stack shares a needless wake-up among many requests. A quiet one would pay for it at each,
-        with cold caches.
+        Otherwise a mostly idle stack would wake up for nothing after each request, with cold CPU caches.
         """
         self.stack.tcp.refresh_timers()
         if self._timer is None:
             return
 
-        # Each response postpones the retransmission a little, which is not yet worth a new timer.
+        # Each response postpones the retransmission a little, which is not worth a new timer. So cancel only
+        # if the next deadline is more than twice as far away as the timer.
         remaining = max(self._timer_at - now, 0)
         if self.stack.quiet_until(self._timer_at + remaining + PAUSE):
             self._timer.cancel()
@@ -322,7 +334,7 @@ class Scheduler:
         if deadline is None:
             return
         if deadline <= now:
-            self._defer()
+            self._defer_timeouts()
             return
 
         if self._timer is not None:
@@ -333,13 +345,14 @@ class Scheduler:
         self._timer = self.loop.call_later((deadline - now) / 1e6, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Handle the stack's timeouts, unless the timer has fired much too late or too early."""
         due = self._timer_at
         self._timer = None
         self._timer_at = NEVER
 
         now = self.clock()
         if now - due > LATE:
-            self._defer()  # the loop was busy, so the link may hold the missing ACK
+            self._defer_timeouts()  # the loop was busy: an unread ACK may make a retransmission needless
         elif due - now > EARLY:
             # uvloop's timers can fire early, and do not wait for less than a millisecond.
             self._timer_at = due
@@ -347,19 +360,19 @@ class Scheduler:
         else:
             self._handle_timeout(max(now, due))
 
-    def _defer(self) -> None:
+    def _defer_timeouts(self) -> None:
         """Handle timeouts after the link was read: a deadline passed while the loop was busy, and the missing
         ACK may have arrived.
 
         This takes two loop iterations: libuv runs timers before it polls, and asyncio runs callbacks that
         are ready before those of the sockets it polled.
         """
-        if not self._deferred:
-            self._deferred = True
+        if not self._timeouts_deferred:
+            self._timeouts_deferred = True
             self.loop.call_soon(self.loop.call_soon, self._on_deferred)
 
     def _on_deferred(self) -> None:
-        self._deferred = False
+        self._timeouts_deferred = False
         self._handle_timeout(self.clock())
 
     def _handle_timeout(self, now: Micros) -> None:

@@ -41,6 +41,7 @@ def local_endpoints(
     if host is None or host == "":
         if family == socket.AF_INET6:
             hosts = ["::"]
+        # As integers, only IPv6 addresses are above ::1.
         elif not family and any(ip > LOOPBACK_IPV6 for ip in driver.stack.addresses):
             hosts = ["0.0.0.0", "::"]
         else:
@@ -198,13 +199,16 @@ class Server(asyncio.AbstractServer):
     def __init__(self, driver: Driver, endpoints: list[Endpoint], options: ServerOptions) -> None:
         self.driver = driver
         self._options = options
+
+        # `_endpoints` becomes None when the server is closed.
         self._endpoints: list[Endpoint] | None = [_with_port(driver, endpoint) for endpoint in endpoints]
         self._given = {} if options.socket_options is None else options.socket_options
         self._acceptors: list[_Acceptor] = []
         self._transports: dict[TcpTransport, str] = {}
         """The open connections, each with the address of its client."""
+        # Tasks in `wait_closed`; None once they were woken.
         self._waiters: list[asyncio.Future[None]] | None = []
-        self._forever: asyncio.Future[None] | None = None
+        self._serve_forever_future: asyncio.Future[None] | None = None
         self._serving = False
 
     def __repr__(self) -> str:
@@ -253,7 +257,7 @@ class Server(asyncio.AbstractServer):
         except BaseException:
             self._stop_listening()
             raise
-        self.driver.resources[self] = None
+        self.driver.resources[self] = None  # the driver closes the members of this set when it ends
 
     def _open_listeners(self) -> Iterator[TcpListener]:
         for endpoint in self._endpoints or ():
@@ -301,6 +305,7 @@ class Server(asyncio.AbstractServer):
         self._transports[transport] = client
 
     def detach(self, transport: TcpTransport) -> None:
+        # The transport calls this when its connection has ended.
         client = self._transports.pop(transport)
         if self._options.gate is not None:
             self._options.gate.leave(client)
@@ -318,9 +323,9 @@ class Server(asyncio.AbstractServer):
         self._endpoints = None
         self._stop_listening()
 
-        if self._forever is not None and not self._forever.done():
-            self._forever.cancel()
-            self._forever = None
+        if self._serve_forever_future is not None and not self._serve_forever_future.done():
+            self._serve_forever_future.cancel()
+            self._serve_forever_future = None
 
         # With open connections, `detach` does this after the last one.
         if not self._transports:
@@ -351,15 +356,15 @@ class Server(asyncio.AbstractServer):
             transport.abort()
 
     async def serve_forever(self) -> None:
-        if self._forever is not None:
+        if self._serve_forever_future is not None:
             raise RuntimeError(f"server {self!r} is already being awaited on serve_forever()")
         if self._endpoints is None:
             raise RuntimeError(f"server {self!r} is closed")
 
         self.listen()
-        self._forever = self.driver.loop.create_future()
+        self._serve_forever_future = self.driver.loop.create_future()
         try:
-            await self._forever
+            await self._serve_forever_future
         except asyncio.CancelledError:
             try:
                 self.close()
@@ -367,7 +372,7 @@ class Server(asyncio.AbstractServer):
             finally:
                 raise
         finally:
-            self._forever = None
+            self._serve_forever_future = None
 
     async def wait_closed(self) -> None:
         if self._waiters is None or (self._endpoints is None and not self._waits_for_clients):

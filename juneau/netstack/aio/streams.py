@@ -50,8 +50,8 @@ class StreamReader(ReaderInternals):
         # These are the steps of asyncio's constructor, without the cost of the property `_buffer`.
         self._limit = limit
         self._loop = loop
-        self._gathered = bytearray()
-        self._pieces = ()
+        self._gathered = bytearray()  # the oldest unread data, copied into one buffer
+        self._pieces = ()  # newer unread data, kept without copying
         self._pieces_bytes = 0
         self._eof = False
         self._paused = False
@@ -80,14 +80,15 @@ class StreamReader(ReaderInternals):
         if not size:
             return
 
-        # Large pieces are kept by reference. A small one is cheaper to copy, and a bytearray may change.
+        # Unread data is the buffer `_gathered`, followed by the list `_pieces`. Large data goes into the list
+        # by reference. Small data is cheaper to copy, and a bytearray must be copied as it may change.
         pieces = self._pieces
         must_copy = size < PIECE_BYTES or type(data) is bytearray
         if must_copy and not pieces:
             self._gathered.extend(data)
         elif must_copy and pieces and len(pieces[-1]) < PIECE_BYTES:
-            self._buffer.extend(data)  # this property joins the pieces first, which keeps the order
-        else:  # also a small piece behind a large one, which joining would copy a second time
+            self._buffer.extend(data)  # `_buffer` first moves the pieces into `_gathered`, to keep the order
+        else:  # large data, or small data behind a large piece that we do not want to copy
             if not pieces:
                 pieces = self._pieces = []
             pieces.append(bytes(data) if must_copy else data)
@@ -112,7 +113,7 @@ class StreamReader(ReaderInternals):
     async def readline(self) -> bytes:
         """Read a line as asyncio does, but with fewer calls if the line has arrived already."""
         if self._exception is None:
-            buffer = self._buffer if self._pieces else self._gathered
+            buffer = self._buffer if self._pieces else self._gathered  # all unread data, in one bytearray
             line_bytes = buffer.find(b"\n") + 1  # 0 without a whole line
             if 0 < line_bytes <= self._limit and not self._paused:
                 line = bytes(buffer[:line_bytes])
@@ -125,6 +126,7 @@ class StreamReader(ReaderInternals):
         if n <= 0 or self._exception is not None:
             return await super().read(n)
 
+        # Wait if there is no unread data, neither copied (`_gathered`) nor kept by reference (`_pieces`).
         if not self._pieces and not self._gathered and not self._eof:
             if self._paused or self._waiter is not None:
                 await self._wait_for_data("read")
@@ -150,7 +152,10 @@ class StreamReader(ReaderInternals):
         return data
 
     def _take(self, n: int) -> bytes:
-        """Remove and return the next `n` bytes, or all if there are fewer."""
+        """Remove and return the next `n` bytes, or all if there are fewer.
+
+        Unread data is the bytearray `_gathered`, followed by the uncopied buffers in `_pieces`.
+        """
         gathered = self._gathered
         pieces = self._pieces
 
@@ -279,7 +284,7 @@ class StreamProtocol(ProtocolInternals):
         handler: StreamHandler | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self._closed = None  # first, because `__del__` reads it
+        self._closed = None  # the future of `wait_closed`; set first, because `__del__` reads it
         self._loop = loop if loop is not None else asyncio.get_running_loop()
         self._drain_waiters = []
         self._stream_reader_wr = ref(reader)
@@ -289,8 +294,9 @@ class StreamProtocol(ProtocolInternals):
         self._transport = None
 
         self.server_side = False
+        # Keeps a server's reader alive until its handler starts.
         self._held: asyncio.StreamReader | None = None
-        self._lost_by: Exception | None = None
+        self._lost_by: Exception | None = None  # the argument of `connection_lost`
         if handler is not None:
             self._handler = handler
             self.serve(reader)
@@ -315,7 +321,9 @@ class StreamProtocol(ProtocolInternals):
         asyncio's method would create its own writer, whose `__del__` closes the transport in Python 3.13.
         """
         self._transport = transport
-        is_plain_tcp = hasattr(transport, "read_ahead")  # cheaper than `get_extra_info`
+
+        # Only our TCP transport has `read_ahead`, and this test is cheaper than `get_extra_info`.
+        is_plain_tcp = hasattr(transport, "read_ahead")
         if not is_plain_tcp:
             self._over_ssl = transport.get_extra_info("sslcontext") is not None
 
@@ -324,7 +332,7 @@ class StreamProtocol(ProtocolInternals):
             return
         reader.set_transport(transport)
 
-        if self._held is not None:  # only on a server
+        if self._held is not None:  # a server's connection, whose reader we have kept alive so far
             self._held = None  # the writer keeps the reader alive from now on
             writer = StreamWriter(transport, self, reader, self._loop)
             self.started(reader, writer)
@@ -384,6 +392,7 @@ class StreamProtocol(ProtocolInternals):
         return self._closed
 
     def _handler_done(self, task: asyncio.Task[None]) -> None:
+        """Report the exception of a finished handler. Close its connection if it failed or was cancelled."""
         self._task = None
         transport = self._transport
 

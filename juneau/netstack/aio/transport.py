@@ -61,7 +61,7 @@ class TcpTransport(TransportInternals):
         self._loop = driver.loop
 
         self._driver = driver
-        self._info = extra
+        self._info = extra  # for `get_extra_info`, in place of asyncio's `_extra`
         self._server = server
         self._pump = ConnectionDataPump(driver.scheduler, conn, protocol, self, driver.snd_limit, context)
         self._options = options
@@ -70,7 +70,7 @@ class TcpTransport(TransportInternals):
 
         # The driver closes its resources when it ends. An accepted connection is closed through its server.
         if server is None:
-            driver.resources[self] = None
+            driver.resources[self] = None  # the dict serves as an ordered set
         self._pump.start(waiter)
 
     def __repr__(self) -> str:
@@ -92,18 +92,18 @@ class TcpTransport(TransportInternals):
         family = self._info["family"] if "family" in self._info else None  # noqa: SIM401 (saves a call)
         match name:
             case "peername":
-                return address(conn.flow[2:], family)  # as `conn.remote`, which costs twice as much
+                return address(conn.flow[2:], family)  # remote IP and port; `conn.remote` costs twice as much
             case "sockname":
                 return address(conn.local, family)
             case "socket":
                 local = address(conn.local, family)
                 remote = address(conn.remote, family)
                 if self._options is None:
-                    self._options = {}
+                    self._options = {}  # shared by all socket objects of this transport
                 return self._socket_class(
                     socket.SOCK_STREAM, local, remote, conn, self._driver, self._options
                 )
-            case "path":
+            case "path":  # the network interface that the connection uses
                 return conn.path
             case "tcp_info":
                 return conn.info()
@@ -145,7 +145,7 @@ class TcpTransport(TransportInternals):
         stack = self._driver.stack
         tls_transports = self._driver.tls_transports
         limit = stack.limits.tls_connections
-        if not limit or self._pump.lost:
+        if not limit or self._pump.lost:  # a lost connection might never be removed from the set
             return True
         if len(tls_transports) < limit:
             tls_transports.add(self)

@@ -83,7 +83,7 @@ class TcpConnection:
         now: Micros,
         builder: HeaderBuilder | None = None,
     ) -> None:
-        layer = env  # the argument keeps its released name
+        layer = env  # the stack's TCP layer; the argument's name is public API
         settings = layer.settings
 
         # Applications may set the first two of these fields, and read the others without an underscore.
@@ -103,7 +103,7 @@ class TcpConnection:
         self.in_ready_queue = False
         """Whether the connection is in the stack's ready queue, where it waits for its turn to send."""
 
-        self._client = layer._join(flow.remote_ip)
+        self._client = layer._join(flow.remote_ip)  # the memory and connections that this address uses
         self.snd = Sender(hs.iss, settings)
         self.rcv = Receiver(layer._rules if flow.local_ip <= MAX_IPV4 else layer._rules_ipv6, self._client)
 
@@ -120,13 +120,13 @@ class TcpConnection:
         Heap entries with another time are stale. Only the heap changes it.
         """
 
-        self._ts = hs.ts
+        self._ts = hs.ts  # the state of the timestamp option
         self._builder = builder or layer._new_builder(flow, hs.ts)
         self._hs: Handshake | None = hs
         """The state of the handshake, or None once both SYNs are acknowledged."""
-        self._ecn_ok = False
-        self._ece_now = False
-        self._syn_now = False
+        self._ecn_ok = False  # ECN was negotiated
+        self._ece_now = False  # our segments must echo a congestion mark (ECE)
+        self._syn_now = False  # a SYN or SYN-ACK is waiting to be sent
 
         self._soft_error: CloseReason | None = None
         """UNREACHABLE once an ICMP error has arrived that did not end the connection, and otherwise None.
@@ -153,8 +153,8 @@ class TcpConnection:
 
         self._resize_at: Micros = NEVER
         """The time at which to try larger segments again after the path MTU was lowered, or NEVER."""
-        self._fallback: MtuFallback | None = None
-        self._readable_notified = False
+        self._fallback: MtuFallback | None = None  # set if timeouts have made us send smaller packets
+        self._readable_notified = False  # a Readable event was queued since the last `read`
         self._challenges = (0, 0)
         """The number of challenge ACKs requested in the current interval, and the end of that interval."""
 
@@ -185,7 +185,7 @@ class TcpConnection:
 
         queued_bytes = snd.write(data, push)
         may_transmit = self.state >= SYNCHRONIZED  # otherwise the data waits for the handshake
-        layer._update(self, queued_bytes, may_transmit)
+        layer._update(self, queued_bytes, may_transmit)  # count the bytes, and ask for a turn to send
         if self._client.send_queue_bytes > LONG_QUEUE_BYTES:
             layer._enforce_quota(self)
 
@@ -272,7 +272,7 @@ class TcpConnection:
         connection is reset instead. The application gets no more events, except those already in
         `Stack.events`.
         """
-        if self.detached:
+        if self.detached:  # `close` or `abort` was called before
             return
         self.detached = True
         self.want_writable = False

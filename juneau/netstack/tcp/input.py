@@ -80,11 +80,12 @@ def receive_predicted(
     if rcv.ooo.size:
         return False  # it may fill a gap
 
-    # These two checks come last because they change fields, though only as `receive` does too.
+    # Last come the timestamp (PAWS), and then window and ACK number. Unlike the checks above, these update
+    # the connection, but only in ways that `receive` can safely repeat.
     if ts.on and ts_val != ts.recent and not ts.accepts_next(ts_val, rcv.last_ack >= rcv_nxt, now):
         return False
     if not snd.on_header(rcv_nxt, snd_una + acked, window, now):
-        return False
+        return False  # the ACK needs loss recovery
 
     # The segment is accepted. Tell the application about free space, new data and EOF.
     conn.path = path
@@ -115,12 +116,12 @@ def receive_predicted(
     if fin_acked:
         transitions.on_fin_acked(conn, now)
     elif snd.timer_at < conn._heap_at or rcv.ack_at < conn._heap_at or conn.user_timeout:
-        conn._rearm()
+        conn._rearm()  # a deadline may now be earlier than the one in the stack's timer heap
     return True
 
 
 def receive(conn: TcpConnection, seg: Segment, now: Micros) -> None:
-    """Process any segment of a connection, and queue the connection if it has something to send then."""
+    """Process any segment of a connection, and then schedule the output and the timers that it has caused."""
     conn._segs_in += 1
     conn._last_segment_at = now
 
@@ -133,9 +134,11 @@ def receive(conn: TcpConnection, seg: Segment, now: Micros) -> None:
 
     rcv = conn.rcv
     snd = conn.snd
+
+    # Ask for a turn to send if an ACK, a SYN, a retransmission or new data is due.
     if rcv.ack_now or conn._syn_now or snd.board.lost or snd.has_unsent():
         is_ack_urgent = rcv.unacked >= rcv.ack_threshold or rcv.ooo.size > 0  # RFC 5681 4.2
-        conn._layer._update(conn, 0, True, is_ack_urgent)
+        conn._layer._update(conn, 0, True, is_ack_urgent)  # 0: the send queue has not changed
     conn._rearm()
 
 
@@ -148,7 +151,7 @@ def _in_syn_sent(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     handshake = conn._hs
     settings = conn._layer.settings
     assert handshake is not None
-    seg.extend(seg.seq, snd.una)
+    seg.extend(seg.seq, snd.una)  # unwrap the 32-bit ACK number; the peer's sequence starts at this SEQ
 
     # First step: an ACK of anything but our SYN belongs to an earlier connection.
     has_ack = bool(seg.flags & ACK)
@@ -162,11 +165,11 @@ def _in_syn_sent(conn: TcpConnection, seg: Segment, now: Micros) -> None:
             transitions.finish(conn, CloseReason.REFUSED)
         return
 
-    # Fifth step, taken early: all below is the fourth, which needs a SYN.
+    # Fifth step, taken early: drop a segment without SYN. All that follows is the fourth step.
     if not seg.flags & SYN or (seg.flags & FIN and settings.drop_syn_fin):
         return
 
-    uses_ecn = settings.ecn == "active" and seg.flags & (ECE | CWR) == ECE
+    uses_ecn = settings.ecn == "active" and seg.flags & (ECE | CWR) == ECE  # ECE alone accepts our offer
     handshake.negotiate(seg.seq, seg.options, uses_ecn, now)
     transitions.on_syn(conn, handshake)
     conn.path = seg.path
@@ -206,7 +209,7 @@ def _syn_acknowledged(conn: TcpConnection, seg: Segment, now: Micros) -> None:
 def _in_other_states(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     """Process a segment in SYN-RECEIVED or a later state, in the steps of RFC 9293 3.10.7.4."""
     rcv = conn.rcv
-    seg.extend(rcv.nxt, conn.snd.una)
+    seg.extend(rcv.nxt, conn.snd.una)  # unwrap the 32-bit SEQ and ACK numbers
 
     # The peer repeats the SYN that we have already processed.
     if conn.state is SYN_RECEIVED and seg.flags & SYN and seg.seq == rcv.nxt - 1:
@@ -226,7 +229,8 @@ def _in_other_states(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     ):
         return
 
-    # Only now, so that a forged segment changes neither TS.Recent (RFC 7323 4.3) nor the path.
+    # Remember the timestamp to echo (RFC 7323 4.3) and the interface to reply on. This follows the checks, so
+    # that a forged segment changes neither.
     if seg.ts_val >= 0 and conn._ts.on and seg.seq <= rcv.last_ack:
         conn._ts.update(seg.ts_val, now)
     conn.path = seg.path
@@ -259,7 +263,7 @@ def _check_timestamp(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
 
 
 def _check_sequence(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
-    """Return whether the segment is at least partly in the receive window (the first step).
+    """Return whether the segment is at least partly in the receive window (RFC 9293 3.10.7.4, step 1).
 
     A segment outside it is dropped. Unless it is a RST, it gets an ACK, which is rate limited if the segment
     has neither data nor FIN.
@@ -274,7 +278,7 @@ def _check_sequence(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
         return False
 
     if length and _is_duplicate(conn, seg):
-        conn.path = seg.path  # our ACK was lost, perhaps because the path has changed
+        conn.path = seg.path  # our ACK was lost, perhaps because the peer is now on another interface
     if seg.payload:
         rcv.on_duplicate(seg.seq, seg.seq + len(seg.payload))  # for D-SACK (RFC 2883)
     _ack_unacceptable(conn, seg, now)
@@ -307,7 +311,7 @@ def _challenge(conn: TcpConnection, seg: Segment, now: Micros) -> None:
 
 
 def _check_rst(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
-    """Process a RST (the second step). Return True if the segment has no RST, and so needs the next steps.
+    """Process a RST (RFC 9293 3.10.7.4, step 2). Return True if there is none, so that processing goes on.
 
     A RST exactly at RCV.NXT ends the connection. Any other gets a challenge ACK (RFC 5961 3.2), unless
     `TcpSettings.challenge_rst` is off.
@@ -329,10 +333,10 @@ def _check_rst(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
 
 
 def _check_syn(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
-    """Answer a SYN with a challenge ACK (the fourth step, RFC 5961 4.2). Return True if there is no SYN.
+    """Answer a SYN with a challenge ACK (RFC 5961 4.2). Return True if the segment has no SYN.
 
-    If `TcpSettings.challenge_syn` is off, a SYN resets the connection instead. The third step, the security
-    check, is not implemented.
+    If `TcpSettings.challenge_syn` is off, a SYN resets the connection instead. This is step 4 of RFC 9293
+    3.10.7.4. Step 3, the security check, is not implemented.
     """
     if not seg.flags & SYN:
         return True
@@ -346,7 +350,7 @@ def _check_syn(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
 
 
 def _check_ack(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
-    """Check and process the ACK (the fifth step). Return whether to go on with the segment."""
+    """Check and process the ACK (RFC 9293 3.10.7.4, step 5). Return whether to go on with the segment."""
     if not seg.flags & ACK:
         return False
 
@@ -388,17 +392,17 @@ def _check_ack(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
 
 def _process_ecn(conn: TcpConnection, seg: Segment, now: Micros) -> None:
     """Process ECE, CWR and the CE mark (RFC 3168 6.1.2, 6.1.3)."""
-    if seg.flags & ECE:
+    if seg.flags & ECE:  # our data has met congestion
         conn.snd.on_ecn_echo(now)
-    if seg.flags & CWR:
+    if seg.flags & CWR:  # the peer has slowed down, so we stop sending ECE
         conn._ece_now = False
-    if seg.ecn == _CE:
+    if seg.ecn == _CE:  # this segment has met congestion, which we echo with ECE
         conn._ece_now = True
         conn.rcv.request_ack()
 
 
 def _process_data(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
-    """Process the segment's data (the seventh step). Return whether to go on to its FIN.
+    """Store the segment's data (RFC 9293 3.10.7.4, step 7). Return whether to go on to its FIN.
 
     The result is False if the memory limits cut the data short, or if new data arrives after the application
     has closed, which resets the connection.
@@ -417,8 +421,8 @@ def _process_data(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
         return False
 
     data = seg.payload
-    if len(data) > rcv.memory.gap_room:
-        data = _within_limit(conn, seg)
+    if len(data) > rcv.memory.gap_room:  # the strictest limit: data below it fits in any case
+        data = _trim_to_memory_limit(conn, seg)
         if not data:
             return False
 
@@ -431,7 +435,7 @@ def _process_data(conn: TcpConnection, seg: Segment, now: Micros) -> bool:
     return len(data) == len(seg.payload)
 
 
-def _within_limit(conn: TcpConnection, seg: Segment) -> Buffer:
+def _trim_to_memory_limit(conn: TcpConnection, seg: Segment) -> Buffer:
     """Return the part of the segment's data that fits into the memory limits, which may be nothing.
 
     To make room for in-order data, this drops out-of-order data of the same connection. Otherwise that data
@@ -455,6 +459,7 @@ def _within_limit(conn: TcpConnection, seg: Segment) -> Buffer:
             return data[:0]
         return data
 
+    # In-order data may displace out-of-order data.
     space = memory.room_for(rcv.chunks.size)
     if new_bytes > space and rcv.ooo:
         rcv.drop_out_of_order(new_bytes - space)
@@ -462,6 +467,7 @@ def _within_limit(conn: TcpConnection, seg: Segment) -> Buffer:
     if new_bytes <= space:
         return data
 
+    # Keep the front that fits. Bytes before RCV.NXT need no space, as the receiver discards them.
     counters.drop("tcp.drop.buffer_limit")
     if space:
         rcv.request_ack()

@@ -69,9 +69,9 @@ class SynQueue:
         layer._reply(syn_ack(layer, builder, seg.path, handshake, ts_val, now))
 
     def read_cookie(self, flow: FourTuple, seg: Segment, now: Micros) -> Handshake | None:
-        """Return the handshake that `seg` completes, None if it acknowledges no valid cookie."""
+        """Rebuild a handshake from the SYN cookie that `seg` acknowledges, or return None if invalid."""
         if seg.flags & SYN or now >= self._cookies_until:
-            return None
+            return None  # not the last ACK of a handshake, or all cookies that we sent have expired
 
         # The cookie was our ISN. Each side's SYN has taken one sequence number.
         layer = self._layer
@@ -97,7 +97,7 @@ class SynQueue:
 
 class TcpListener:
     __slots__ = (
-        "_half_open", "_layer", "backlog", "closed", "defer_accept", "embryos", "local", "queue", "user",
+        "_layer", "_syn_queue", "backlog", "closed", "defer_accept", "embryos", "local", "queue", "user",
     )  # fmt: skip
 
     def __init__(
@@ -105,8 +105,8 @@ class TcpListener:
     ) -> None:
         if backlog < 0:
             raise Misuse(f"listen: backlog: got {backlog}, allowed 0 or more")
-        self._layer = env  # the argument keeps its released name
-        self._half_open = half_open
+        self._layer = env  # the stack's TCP layer; the argument's name is public API
+        self._syn_queue = half_open  # shared by all listeners of the stack
         self.local = local
         self.backlog = backlog
         self.user = user
@@ -116,7 +116,7 @@ class TcpListener:
         A bare ACK does not, as with Linux's TCP_DEFER_ACCEPT.
         """
         self.closed = False
-        self.embryos: dict[FourTuple, HalfOpenConnection] = {}
+        self.embryos: dict[FourTuple, HalfOpenConnection] = {}  # this listener's unfinished handshakes
         self.queue: deque[TcpConnection] = deque()
         """The accept queue: connections whose handshake is complete and that wait for `accept`, oldest first.
         """
@@ -124,7 +124,7 @@ class TcpListener:
     # --- segments (3.10.7.2) ---
 
     def _receive(self, flow: FourTuple, seg: Segment, now: Micros, after: int | None) -> None:
-        """Process a segment for this listener that belongs to no connection.
+        """Process a segment for this listener that belongs to no connection (RFC 9293 3.10.7.2).
 
         If the 4-tuple was in TIME-WAIT, `after` is the old connection's SND.NXT, beyond which the new ISN
         must be. Otherwise it is None.
@@ -136,7 +136,7 @@ class TcpListener:
             layer.counters.drop("tcp.drop.stray_reset")
         elif flags & ACK:  # second step
             # Without a half-open connection, an ACK is valid only if it returns a SYN cookie.
-            handshake = self._half_open.read_cookie(flow, seg, now)
+            handshake = self._syn_queue.read_cookie(flow, seg, now)
             if handshake is None:
                 layer._reset_for(flow, seg)
             elif self._has_room(flow):
@@ -148,26 +148,31 @@ class TcpListener:
         else:
             layer.counters.drop("tcp.drop.no_syn")
 
-    def _on_syn(self, flow: FourTuple, seg: Segment, now: Micros, after: int | None) -> None:
-        """Answer a SYN from a new half-open connection, or with a SYN cookie if there are too many."""
+    def _on_syn(self, flow: FourTuple, seg: Segment, now: Micros, old_snd_nxt: int | None) -> None:
+        """Answer a SYN: create a half-open connection, or send a SYN cookie if there are too many of those.
+
+        If the SYN reuses a 4-tuple from TIME-WAIT, our ISN must be beyond `old_snd_nxt`. Otherwise that is
+        None.
+        """
         if not self._has_room(flow):
             return
 
-        # The flow is rebuilt from the listener's int objects, which saves memory for each connection.
+        # The flow keeps its value here. It only takes the listener's int objects in place of equal ones, so
+        # that all connections share them, which saves memory. A wildcard listener has no address to share.
         local = self.local
         local_ip = local.ip if local.ip == flow.local_ip else flow.local_ip
         flow = new_tuple(FourTuple, (local_ip, local.port, flow.remote_ip, flow.remote_port))
 
         layer = self._layer
-        handshake = layer._answer_syn(flow, seg, now, after)
-        if self._half_open.count >= layer.limits.half_open:
-            self._half_open.send_cookie(flow, seg, handshake, now)
+        handshake = layer._answer_syn(flow, seg, now, old_snd_nxt)
+        if self._syn_queue.count >= layer.limits.half_open:
+            self._syn_queue.send_cookie(flow, seg, handshake, now)
             return
 
         half_open = HalfOpenConnection(layer, self, flow, handshake, seg.path, now)
-        self.embryos[flow] = half_open
-        self._half_open.add(half_open)
-        layer._ready(half_open)  # to send its SYN-ACK
+        self.embryos[flow] = half_open  # this listener's unfinished handshakes, which its `close` ends
+        self._syn_queue.add(half_open)  # counts towards the limit of the whole stack
+        layer._ready(half_open)  # gives it a turn to send its SYN-ACK
 
     def _has_room(self, flow: FourTuple) -> bool:
         """Return whether the accept queue and the connection limits allow a new connection for `flow`.
@@ -185,7 +190,7 @@ class TcpListener:
 
     def _forget(self, embryo: HalfOpenConnection) -> None:
         if self.embryos.pop(embryo.flow, None) is not None:
-            self._half_open.on_removed()
+            self._syn_queue.on_removed()
 
     def _complete(
         self,
@@ -253,7 +258,7 @@ class TcpListener:
         self._layer._unlisten(self)
 
         for half_open in list(self.embryos.values()):
-            if half_open.answered:
+            if half_open.answered:  # the last ACK of its handshake has arrived
                 half_open.reset(now)  # the peer is in ESTABLISHED and may wait for our data
             else:
                 half_open.remove()  # as on Linux: the peer's next segment gets a RST
@@ -290,7 +295,7 @@ class HalfOpenConnection:
         self.flow = flow
         self.path = path
         self.in_ready_queue = False
-        self._heap_at = NEVER
+        self._heap_at = NEVER  # when the stack's timer heap next checks this entry
         self.answered = False
         """Whether the handshake's last ACK has arrived, although the connection is not complete yet.
 
@@ -298,14 +303,15 @@ class HalfOpenConnection:
         """
         self._builder = layer._new_builder(flow, hs.ts)
 
+        # Sending and retransmitting the SYN-ACK
         self._retries = 0
         self._rto = layer.settings.rto_initial
         self._retransmit_at = now + self._rto
         self._sent_at = now
-        self._acks_sent = 0
-        self._deferred_until = now + listener.defer_accept
-        self._syn_ack_now = True
-        self._syn_ack_seen = False
+        self._acks_sent = 0  # replies to unacceptable segments, which are limited
+        self._deferred_until = now + listener.defer_accept  # until then, a bare ACK completes nothing
+        self._syn_ack_now = True  # a SYN-ACK is waiting to be sent
+        self._syn_ack_seen = False  # the peer has acknowledged it before `_deferred_until`
 
     def receive(self, seg: Segment, now: Micros) -> None:
         """Process a segment in SYN-RECEIVED. Usually it is the last ACK of the handshake."""
@@ -313,7 +319,7 @@ class HalfOpenConnection:
         layer = self._layer
         flags = seg.flags
         rcv_nxt = handshake.irs + 1
-        seq = extend(seg.seq, rcv_nxt)
+        seq = extend(seg.seq, rcv_nxt)  # unwrapped from 32 bits
 
         is_repeated_syn = flags & (SYN | ACK | RST) == SYN and seq == handshake.irs
         if is_repeated_syn:  # our SYN-ACK was lost or delayed
@@ -352,7 +358,7 @@ class HalfOpenConnection:
                 return False
 
         begins_in_window = rcv_nxt <= seq < rcv_nxt + handshake.syn_window
-        if begins_in_window or seq < rcv_nxt < seq + seg.length:
+        if begins_in_window or seq < rcv_nxt < seq + seg.length:  # or it begins with old data and has new too
             return True
 
         layer.counters.drop("tcp.drop.out_of_window")
@@ -380,7 +386,7 @@ class HalfOpenConnection:
             self._syn_ack_seen = True  # the peer has our SYN-ACK: no retransmission until `_deferred_until`
             return
         if not self._listener._has_room(self.flow):
-            return
+            return  # stay half-open; the peer's next segment tries again
 
         self._retransmit_at = NEVER
         self._listener._forget(self)  # the connection takes its place in the table

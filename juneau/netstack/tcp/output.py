@@ -30,10 +30,13 @@ here the peer gets one, so that it does not wait for retransmissions."""
 
 
 def transmit(conn: TcpConnection, now: Micros, out: list[TxPacket], quantum: int) -> bool:
-    """Append up to about `quantum` packets to `out`; return whether more new data can be sent at once."""
+    """Append the segments that `conn` has to send to `out`, up to about `quantum` packets.
+
+    Return whether more new data could be sent at once.
+    """
     snd = conn.snd
     rcv = conn.rcv
-    if conn.state < SYNCHRONIZED:
+    if conn.state < SYNCHRONIZED:  # still in the handshake
         if conn._syn_now:
             _send_syn(conn, now, out)
         elif rcv.ack_now and conn.state is SYN_RECEIVED:
@@ -44,7 +47,7 @@ def transmit(conn: TcpConnection, now: Micros, out: list[TxPacket], quantum: int
     max_packets = len(out) + quantum
     if rcv.ack_now and rcv.has_loss_report():
         _send_loss_report(conn, now, out)
-    if snd.probe is not NO_TIMER:
+    if snd.probe is not NO_TIMER:  # a tail loss probe or a window probe is due
         _send_probe(conn, now, out)
     if snd.board.lost:
         _send_lost(conn, now, out, max_packets)
@@ -54,15 +57,17 @@ def transmit(conn: TcpConnection, now: Micros, out: list[TxPacket], quantum: int
     # A FIN that no data segment has carried is sent alone, once the peer's window has room for it.
     if snd.fin and snd.nxt == snd.queue.end and snd.una + snd.wnd > snd.nxt:
         _send_fin(conn, snd.nxt, now, out)
-        snd.on_sent(1, now)
+        snd.on_sent(1, now)  # a FIN takes one sequence number
 
-    # Each segment above has an ACK, and has cleared this flag.
+    # Send a plain ACK if one is still due. Any segment above would have carried it, and cleared the flag.
     if rcv.ack_now:
         out.append(bare(conn, conn.path, now))
 
     # With nothing in flight, no ACK will come to release the unsent data. The persist timer must.
     if snd.nxt == snd.una and snd.timer_at == NEVER and not has_more and snd.has_unsent():
         snd.arm_persist(now)
+
+    # Tell the stack's timer heap if our next deadline may be earlier than the one that it has.
     if snd.timer_at < conn._heap_at or conn.user_timeout:
         conn._rearm()
     return has_more
@@ -72,10 +77,14 @@ def transmit(conn: TcpConnection, now: Micros, out: list[TxPacket], quantum: int
 
 
 def _send_new(conn: TcpConnection, now: Micros, out: list[TxPacket], max_packets: int) -> bool:
-    """Send new data until `out` has `max_packets` packets; return whether more can be sent now."""
+    """Send new data until `out` has `max_packets` packets; return whether more can be sent now.
+
+    Data is taken in pieces of one or more segments. With TSO each piece is one packet, which the kernel
+    splits.
+    """
     snd = conn.snd
     layer = conn._layer
-    if now >= conn._resize_at:
+    if now >= conn._resize_at:  # the MSS was reduced, and it is time to try a larger one
         transitions.try_larger_segments(conn, now)
     if layer.settings.slow_start_after_idle:
         snd.restart_after_idle(now)
@@ -88,21 +97,22 @@ def _send_new(conn: TcpConnection, now: Micros, out: list[TxPacket], max_packets
             # Take one piece, which `_send_data` cuts into a packet for each MSS.
             max_bytes = min(max_bytes, snd.mss * max_pieces)
             max_pieces = 1
-        size, count = snd.next_data(max_bytes, max_pieces, tso)
-        if not size:
+        piece_bytes, piece_count = snd.next_data(max_bytes, max_pieces, tso)
+        if not piece_bytes:
             return False
 
         # The last data carries our FIN, if the peer's window has room for that too.
         seq = snd.nxt
-        fin = FIN if snd.fin and seq + size == queue_end and snd.una + snd.wnd > queue_end else 0
-        _send_data(conn, seq, size, count, fin, now, out)
-        snd.on_sent(size + fin, now, count)  # the flag's value, 1, is also its length
+        fin = FIN if snd.fin and seq + piece_bytes == queue_end and snd.una + snd.wnd > queue_end else 0
+        _send_data(conn, seq, piece_bytes, piece_count, fin, now, out)
+        snd.on_sent(piece_bytes + fin, now, piece_count)  # FIN is 1, and takes one sequence number
         if snd.nxt >= queue_end:
             return False
     return True
 
 
 def _send_lost(conn: TcpConnection, now: Micros, out: list[TxPacket], max_packets: int) -> None:
+    """Retransmit data that is marked lost, while cwnd allows it and `out` has fewer than `max_packets`."""
     snd = conn.snd
     tso = conn._layer.link.tso
     while len(out) < max_packets:
@@ -142,7 +152,9 @@ def _send_data(
     out: list[TxPacket],
     is_retransmission: bool = False,
 ) -> None:
-    """Send `count` pieces of `size` bytes each, as GSO packets or, without TSO, as segments.
+    """Append packets to `out` for the `count * size` bytes of the send queue that begin at `seq`.
+
+    With TSO, each `size` bytes become one large (GSO) packet. Without it, each packet has at most one MSS.
 
     Only the last segment gets the FIN and PSH of `last_flags`.
     """
@@ -187,7 +199,7 @@ def _send_data(
     path = conn.path
     ack = rcv.nxt
     window = rcv.acknowledge()
-    push_every = layer._push_segments
+    push_every = layer._push_segments  # if not 0, every n-th full segment gets PSH
 
     # Without offload, the full segments of a long piece share one header template, which is faster.
     if (
@@ -196,6 +208,7 @@ def _send_data(
         and end - seq > 2 * mss
         and not (layer.link.checksum_offload or push_every or conn._ecn_ok)
     ):
+        # The last segment is left to the loop below, because its size and flags may differ.
         last_segment_seq = end - 1 - (end - 1 - seq) % mss
         pieces = queue.slice(seq, last_segment_seq)
         payload = pieces[0] if len(pieces) == 1 else b"".join(pieces)
@@ -204,6 +217,7 @@ def _send_data(
         conn._segs_out += (last_segment_seq - seq) // mss
         seq = last_segment_seq
 
+    # Build the remaining packets one by one.
     while seq < end:
         packet_end = seq + packet_bytes
         if packet_end >= end:
@@ -247,7 +261,7 @@ def _send_probe(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> None:
         _send_tail_probe(conn, now, out)
         return
     if snd.flight:
-        return  # its ACK will report the window
+        return  # no window probe is needed: the ACK of the data in flight will report the window
 
     usable_window = snd.una + snd.wnd - snd.nxt
     unsent_bytes = snd.queue.end - snd.nxt
@@ -263,7 +277,7 @@ def _send_probe(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> None:
 
 
 def _send_tail_probe(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> None:
-    """Send new data or else the last segment again (RFC 8985 7.3)."""
+    """Send a tail loss probe: new data if possible, or else the last segment again (RFC 8985 7.3)."""
     snd = conn.snd
     conn._layer.counters.add("tcp.tail_loss_probes")
 
@@ -277,7 +291,7 @@ def _send_tail_probe(conn: TcpConnection, now: Micros, out: list[TxPacket]) -> N
     else:
         last_sent = snd.probe_record()
         if last_sent is None:
-            snd.force_retransmission()
+            snd.force_retransmission()  # all is marked lost or SACKed; a retransmission serves as the probe
         else:
             snd.on_probe_sent(retransmission=True)
             segment, size = last_sent
@@ -331,14 +345,14 @@ def bare(
 
     if seq < 0:
         seq = snd.nxt
-        # With `repeat_fin`, an ACK of new data also retransmits our FIN.
+        # The setting `repeat_fin` imitates BSD, where an ACK of new data also retransmits our FIN.
         only_fin_is_unacked = seq > snd.queue.end and seq == snd.una + 1
         if only_fin_is_unacked and rcv.nxt > rcv.last_ack and conn._layer.settings.repeat_fin:
             flags |= FIN
             seq = snd.una
 
     conn._segs_out += 1
-    window = rcv.acknowledge()
+    window = rcv.acknowledge()  # also for a RST, because this cancels the pending ACK
     if flags & RST:
         window = 0
     return conn._builder.packet(path, seq, rcv.nxt, flags, window, now, options=options, tos=conn._layer._tos)

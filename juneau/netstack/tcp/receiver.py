@@ -33,7 +33,7 @@ class ReceiveSettings:
     )  # fmt: skip
 
     def __init__(self, limits: Limits, mss: int, settings: TcpSettings) -> None:
-        buf = settings.rcv_buf or limits.rcv_buffer
+        buf = settings.rcv_buf or limits.rcv_buffer  # a size in `settings` is fixed, and never grows
         self.buf = buf
         """The initial size of a connection's receive buffer."""
         self.max_buf = settings.rcv_buf or max(limits.max_buffer, buf)
@@ -45,15 +45,15 @@ class ReceiveSettings:
         """MSS that we advertise."""
         self.sws = settings.sws_bytes or max(min(mss, buf // 2), 1)
         """The smallest step by which the window opens, to avoid the silly window syndrome."""
-        self.update_fraction = settings.update_fraction
-        self.any_size = settings.ack_any_size
-        self.by_buffer = settings.accept_up_to_buffer
-        self.ooo_ranges = settings.ooo_ranges
+        self.update_fraction = settings.update_fraction  # freeing 1/n of the buffer causes a window update
+        self.any_size = settings.ack_any_size  # every second segment gets an ACK, however small
+        self.by_buffer = settings.accept_up_to_buffer  # accept data beyond the window if the buffer has room
+        self.ooo_ranges = settings.ooo_ranges  # the most separate ranges of out-of-order data
 
         self.delayed_ack = settings.delayed_ack
         self.quickack = settings.quickack
         self._ack_every = settings.ack_every
-        self.seg_size = min(mss, 536)
+        self.seg_size = min(mss, 536)  # the peer's assumed segment size at first: TCP's default MSS
         self.ack_threshold = self.threshold_for(self.seg_size)
 
     def threshold_for(self, seg_size: int) -> int:
@@ -63,9 +63,9 @@ class ReceiveSettings:
 
 class Receiver:
     __slots__ = (
-        "_dsacks", "_dup_acks", "_quickack_end", "_round_at", "_round_read", "_seg_size", "ack_at", "ack_now",
-        "ack_threshold", "adv", "buf", "chunks", "fin_seq", "irs", "last_ack", "memory", "nxt", "ooo",
-        "rules", "sack_ok", "unacked", "wscale",
+        "_dsacks", "_dup_acks", "_quickack_end", "_read_before_round", "_round_began_at", "_seg_size",
+        "ack_at", "ack_now", "ack_threshold", "adv", "buf", "chunks", "fin_seq", "irs", "last_ack", "memory",
+        "nxt", "ooo", "rules", "sack_ok", "unacked", "wscale",
     )  # fmt: skip
 
     def __init__(self, rules: ReceiveSettings, memory: ClientMemory) -> None:
@@ -73,9 +73,10 @@ class Receiver:
         self.memory = memory
         self.buf = rules.buf
         """The size of the receive buffer in bytes. While memory is short, only a part of it is used."""
-        self._round_at: Micros = 0
-        self._round_read = 0
-        """The total bytes that the application had read when the current round trip began (at `_round_at`).
+        self._round_began_at: Micros = 0
+        self._read_before_round = 0
+        """The total bytes that the application had read when the current round trip began (at
+        `_round_began_at`).
 
         `grow` sizes the receive buffer by how much is read in each round trip.
         """
@@ -148,31 +149,33 @@ class Receiver:
         self.ack_now = False
         self.ack_at = NEVER
 
-        total = self.memory.total
-        buffer_size = self._buffer_size() if total.held > total.plenty else self.buf
+        # Find the sequence number at which the buffer would be full. It shrinks while memory is short.
+        stack_memory = self.memory.total
+        buffer_size = self._buffer_size() if stack_memory.held > stack_memory.plenty else self.buf
         buffer_end = nxt + buffer_size - self.chunks.size
 
         if buffer_end - adv >= rules.sws:
             # The window can open by a step that is worth advertising (RFC 9293 3.8.6.2.2).
-            field = (buffer_end - nxt) >> shift
-            if nxt + (field << shift) < adv:
-                field += 1  # rounding down would move the edge left
+            window_field = (buffer_end - nxt) >> shift
+            if nxt + (window_field << shift) < adv:
+                window_field += 1  # rounding down would move the edge left
         else:
             # The edge stays, but scaling forces us to round: up if the buffer allows it. Otherwise down, and
             # then bytes up to `adv` are still accepted (RFC 7323 2.4).
-            field = -((nxt - adv) >> shift)  # rounded up
-            if nxt + (field << shift) > buffer_end + rules.sws:
-                field = (adv - nxt) >> shift
+            window_field = -((nxt - adv) >> shift)  # rounded up
+            if nxt + (window_field << shift) > buffer_end + rules.sws:
+                window_field = (adv - nxt) >> shift
 
-        if field > _MAX_WINDOW_FIELD:
-            field = _MAX_WINDOW_FIELD
-        elif field < 0:
-            field = 0  # a FIN was accepted beyond the right edge
+        if window_field > _MAX_WINDOW_FIELD:
+            window_field = _MAX_WINDOW_FIELD
+        elif window_field < 0:
+            window_field = 0  # a FIN was accepted beyond the right edge
 
-        right_edge = buffer_end if rules.by_buffer else nxt + (field << shift)
+        # With `by_buffer`, we accept all that fits the buffer, even beyond what the field can advertise.
+        right_edge = buffer_end if rules.by_buffer else nxt + (window_field << shift)
         if right_edge > adv:
             self.adv = right_edge
-        return field
+        return window_field
 
     def _buffer_size(self) -> int:
         """Return the current size of the receive buffer, which is less than `buf` while memory is short.
@@ -188,24 +191,25 @@ class Receiver:
         100 ms. The factor is four because a sender in slow start doubles its rate before it sees the new
         window, and a queue on the path can double the RTT.
         """
-        if now - self._round_at >= (rtt or _UNKNOWN_RTT):
+        if now - self._round_began_at >= (rtt or _UNKNOWN_RTT):
             total_read = self.bytes_received - self.chunks.size
-            wanted_size = 4 * (total_read - self._round_read)
+            wanted_size = 4 * (total_read - self._read_before_round)
             self.buf = max(self.buf, min(wanted_size, self.rules.max_buf))
 
-            self._round_at = now
-            self._round_read = total_read
+            self._round_began_at = now
+            self._read_before_round = total_read
 
     def _has_opened(self) -> bool:
         """Return whether the application has read enough data to send a window update."""
-        total = self.memory.total
-        buffer_size = self._buffer_size() if total.held > total.plenty else self.buf
+        # The buffer is smaller than `buf` only while the stack is short of memory.
+        stack_memory = self.memory.total
+        buffer_size = self._buffer_size() if stack_memory.held > stack_memory.plenty else self.buf
         possible_window = min(buffer_size - self.chunks.size, _MAX_WINDOW_FIELD << self.wscale)
         window = self.adv - self.nxt
 
         gain = possible_window - window
         if gain < self.rules.sws:
-            return False
+            return False  # too small a step (silly window avoidance)
         # An update is worth a packet if it doubles the window, or opens a large part of the buffer.
         return gain >= window or gain * self.rules.update_fraction >= buffer_size
 
@@ -220,7 +224,7 @@ class Receiver:
         data = chunks.take(limit)
         size = size_before - chunks.size
 
-        # This is `memory.add`, without the cost of a call.
+        # Release the bytes from the accounts of the client and the stack (`memory.add`, inlined for speed).
         memory = self.memory
         total = memory.total
         memory.held -= size
@@ -229,7 +233,8 @@ class Receiver:
         if self.ack_now or self.fin_seq is not None:
             return data  # an ACK is due anyway, or the peer has nothing more to send
 
-        # A pending delayed ACK can carry the update, while the peer has enough window to trigger that ACK.
+        # The window update can wait for a delayed ACK that is pending, as long as the peer has enough window
+        # left to send the data that triggers this ACK.
         can_wait = self.ack_at != NEVER and self.adv - self.nxt >= 2 * self.ack_threshold
         if not can_wait and self._has_opened():
             self.ack_now = True
@@ -242,16 +247,16 @@ class Receiver:
         RCV.NXT: its data is dropped, but its ACK is processed, and a FIN without data needs no buffer.
         """
         nxt = self.nxt
-        adv = self.adv
+        window_end = self.adv
         if not length:
-            return nxt <= seq < adv or seq == nxt
-        if adv == nxt:
+            return nxt <= seq < window_end or seq == nxt
+        if window_end == nxt:
             return seq == nxt
 
         end = seq + length
-        begins_in_window = nxt <= seq < adv
-        ends_in_window = nxt < end <= adv
-        covers_window = seq < nxt and end > adv
+        begins_in_window = nxt <= seq < window_end
+        ends_in_window = nxt < end <= window_end
+        covers_window = seq < nxt and end > window_end
         return begins_in_window or ends_in_window or covers_window
 
     def is_recent(self, seq: int) -> bool:
@@ -291,14 +296,16 @@ class Receiver:
         return self.nxt - nxt
 
     def on_next(self, data: Buffer, now: Micros) -> None:
-        """Store data that begins at RCV.NXT, and decide when to acknowledge it (3.8.6.3, RFC 5681 4.2)."""
+        """Store data that begins at RCV.NXT, and decide when to acknowledge it (RFC 5681 4.2, RFC 9293
+        3.8.6.3).
+        """
         self.chunks.append(data)
         size = len(data)
         rules = self.rules
         self.nxt += size
         self.unacked += size
 
-        # This is `memory.add`, without the cost of a call.
+        # Charge the bytes to the accounts of the client and the stack (`memory.add`, inlined for speed).
         memory = self.memory
         total = memory.total
         memory.held += size
@@ -309,7 +316,8 @@ class Receiver:
             self._seg_size = min(size, rules.mss)
             self.ack_threshold = rules.threshold_for(self._seg_size)
 
-        # Data above the MSS is a GSO packet, and so several segments.
+        # Acknowledge at once after enough data, after a GSO packet (which is several segments), and at the
+        # start of the connection (quickack). Otherwise delay the ACK.
         if self.unacked >= self.ack_threshold or size > rules.mss or self.nxt <= self._quickack_end:
             self.ack_now = True
         elif self.ack_at == NEVER:
@@ -324,7 +332,7 @@ class Receiver:
         first duplicate part is reported (RFC 2883 section 4).
         """
         queue = self.ooo
-        if queue is _EMPTY:
+        if queue is _EMPTY:  # the placeholder that all receivers share must not be changed
             queue = OutOfOrderQueue(self.rules.ooo_ranges)
             self.ooo = queue
 
@@ -341,7 +349,7 @@ class Receiver:
             self.chunks.extend(chunks)
         elif not self.sack_ok and data:
             # Without SACK, the peer learns of the gap by a duplicate ACK for each segment.
-            self._dup_acks += len(data) // self._seg_size or 1
+            self._dup_acks += len(data) // self._seg_size or 1  # a GSO packet counts as its segments
 
     def on_duplicate(self, seq: int, end: int) -> None:
         """Record the part of the data `seq`..`end` that is before RCV.NXT, for a DSACK (RFC 2883)."""
@@ -349,6 +357,7 @@ class Receiver:
             self._add_dsack(seq, min(end, self.nxt))
 
     def _add_dsack(self, start: int, end: int) -> None:
+        """Record that the data `start`..`end` has arrived twice, to report it in a DSACK block (RFC 2883)."""
         dsacks = self._dsacks
         if dsacks:
             # An adjacent duplicate extends the last block, unless that would then reach across RCV.NXT.

@@ -67,10 +67,10 @@ class Sender:
     __slots__ = (
         "_cwnd_full", "_delivered_at", "_delivered_end", "_dupacks", "_ecn_recover", "_has_timed_out",
         "_hystart", "_initial_cwnd", "_may_exceed_cwnd", "_may_probe", "_peak_end", "_peak_flight", "_prr",
-        "_rack", "_recover", "_reno_sacked", "_rto_base", "_settings", "_tlp_end", "_tlp_retrans", "_undo",
-        "_undone_at", "_wl1", "_wl2", "board", "cc", "cwr_pending", "fin", "iss", "max_wnd", "mode", "mss",
-        "nodelay", "nxt", "probe", "probes", "push", "queue", "retries", "rtt", "sack_ok", "stalled_since",
-        "timer", "timer_at", "una", "wnd", "wscale",
+        "_rack", "_recover", "_reno_sacked", "_rto_base", "_settings", "_tlp_end", "_tlp_was_retransmission",
+        "_undo", "_undone_at", "_wl1", "_wl2", "board", "cc", "cwr_pending", "fin", "iss", "max_wnd", "mode",
+        "mss", "nodelay", "nxt", "probe", "probes", "push", "queue", "retries", "rtt", "sack_ok",
+        "stalled_since", "timer", "timer_at", "una", "wnd", "wscale",
     )  # fmt: skip
 
     def __init__(self, iss: int, settings: TcpSettings) -> None:
@@ -121,7 +121,7 @@ class Sender:
         self._hystart = HyStart() if settings.hystart else None
         self._initial_cwnd = 0
         self.mode = OPEN
-        self._recover = iss
+        self._recover = iss  # a loss recovery ends when this sequence number is acknowledged
 
         # Timers
         self.retries = 0
@@ -167,14 +167,15 @@ class Sender:
         it.
         """
 
+        # Tail loss probes, and reductions of cwnd
         self._tlp_end = 0
         """SND.NXT when the unanswered tail loss probe was sent, or 0 without one."""
-        self._tlp_retrans = False
-        self._has_timed_out = False
-        self._undo: CwndUndo | None = None
+        self._tlp_was_retransmission = False
+        self._has_timed_out = False  # the current recovery has had an RTO
+        self._undo: CwndUndo | None = None  # what to restore if the recovery proves spurious
         self._undone_at = iss
         """SND.UNA at the last undo of a loss recovery that an echoed timestamp showed to be spurious."""
-        self._ecn_recover = iss
+        self._ecn_recover = iss  # ECE is ignored until this sequence number is acknowledged
 
     # --- calls of the application ---
 
@@ -272,7 +273,7 @@ class Sender:
         if rtt >= 0:
             self.rtt.sample(rtt, now)
         else:
-            self.rtt.on_progress()
+            self.rtt.on_progress()  # no sample, but the RTO's backoff ends
 
         self.wnd = self.max_wnd = window
         self._wl1 = wl1
@@ -312,7 +313,7 @@ class Sender:
         return self.queue.end > self.nxt or (self.fin and self.nxt == self.queue.end)
 
     def retransmission(self, limit: int, tso: bool) -> tuple[SentSegment, int] | None:
-        """Return the next lost record and how many of its bytes may be retransmitted now, at most `limit`.
+        """Return the next lost segment and how many of its bytes may be retransmitted now, at most `limit`.
 
         Return None if nothing is lost, or cwnd allows no retransmission. `tso` says whether the link takes
         GSO packets.
@@ -327,13 +328,13 @@ class Sender:
         mss = self.mss
         size = lost.end - lost.seq
         cwnd_space = self.cc.cwnd - self.pipe()
-        if self._may_exceed_cwnd:
+        if self._may_exceed_cwnd:  # as for the first retransmission of a recovery
             cwnd_space = max(cwnd_space, mss)
         if cwnd_space < mss and cwnd_space < size:
             return None
 
         if tso:
-            limit = min(limit, self._half_window())
+            limit = min(limit, self._half_window())  # only a timer could detect the loss of a lone packet
         whole_segments = max(cwnd_space - cwnd_space % mss, mss)
         return lost, min(size, whole_segments, limit)
 
@@ -347,7 +348,9 @@ class Sender:
         return max(half - half % self.mss, self.mss)
 
     def next_data(self, limit: int, count: int, tso: bool) -> tuple[int, int]:
-        """Return how many bytes of new data may be sent now as one piece, and how many such pieces in a row.
+        """Return `(size, count)`: the windows allow sending `count` pieces of new data, of `size` bytes each.
+
+        A piece is what leaves at once: a segment, a short burst of segments, or a GSO packet.
 
         `limit` is the size of the largest piece, a multiple of the MSS, and `count` the most pieces. A size
         of 0 means that nothing may be sent. This runs for each packet, so it is not split into calls.
@@ -360,7 +363,7 @@ class Sender:
         cwnd = self.cc.cwnd
         flight = self.nxt - self.una
         if tso and queued > mss and cwnd < 2 * limit:
-            limit = self._half_window()
+            limit = self._half_window()  # only a timer could detect the loss of a lone packet
 
         # Both the peer's window and cwnd limit us.
         board = self.board
@@ -380,13 +383,13 @@ class Sender:
 
         # Only a part fits: send whole pieces, or else whole segments.
         if cwnd_space <= wnd_space:
-            self._cwnd_full = True
+            self._cwnd_full = True  # cwnd is the bottleneck, so the next ACK may grow it
         if space >= limit:
             return limit, min(space // limit, count)
         size = space - space % mss
         if size > 0:
             if tso and flight and self._should_defer(size, flight, limit, queued):
-                return 0, 0
+                return 0, 0  # ACKs will soon allow a larger GSO packet
             return size, 1
 
         # Less than a segment fits. That is sent only to a peer whose window has never been much larger
@@ -414,20 +417,23 @@ class Sender:
         )
 
     def on_sent(self, size: int, now: Micros, count: int = 1) -> None:
-        """Record that `count` pieces of `size` new bytes were sent; a FIN counts as a byte."""
+        """Advance SND.NXT and set the timer, after new data was sent in `count` pieces of `size` bytes.
+
+        A FIN counts as a byte.
+        """
         start = self.nxt
         una = self.una
         end = start + count * size
         self.nxt = end
 
-        # Each piece gets a record. Only the last can have had PSH.
+        # The scoreboard tracks each piece until it is acknowledged. Only the last can have had PSH.
         if count > 1:
             for seq in range(start, end - size, size):
                 self.board.on_sent(seq, seq + size, now)
         has_push = self.push and end >= self.queue.end
         self.board.on_sent(end - size, end, now, has_push)
 
-        # The peak is replaced by a higher one, or when it is a round trip old.
+        # Track the most bytes in flight during the last round trip, which limits cwnd in slow start.
         flight = end - una
         if flight >= self._peak_flight or una >= self._peak_end:
             self._peak_flight = flight
@@ -442,12 +448,13 @@ class Sender:
         self.arm(now)
 
     def on_retransmit(self, rec: SentSegment, size: int, now: Micros) -> None:
+        """Record that the first `size` bytes of the segment `rec` were sent again, and set the timer."""
         self.board.on_retransmit(rec, size, now)
-        self._may_exceed_cwnd = False
+        self._may_exceed_cwnd = False  # that exception is for one segment only
         if self.mode is RECOVERY:
             self._prr.on_sent(size)
         if self.timer_at == NEVER or (self.mode is RECOVERY and rec.seq == self.una):
-            self._rto_base = now  # otherwise the RTO expires before the ACK can arrive
+            self._rto_base = now  # restart the RTO, or it would expire before the ACK can arrive
         self.arm(now)
 
     # --- ACKs ---
@@ -466,7 +473,7 @@ class Sender:
         if seg.sack and self.sack_ok:
             blocks, dsack_bytes = read_blocks(seg.sack, una, ack, self.nxt)
 
-        if acked < 0:  # a later ACK has overtaken it, but its SACK blocks may be new
+        if acked < 0:  # an old ACK that arrives late; its SACK blocks may still be new
             blocks = [(max(left, una), right) for left, right in blocks if right > una]
             if blocks:
                 self.on_ack(una, blocks, dsack=0, duplicate=False, echo=-1, now=now)
@@ -476,6 +483,8 @@ class Sender:
         has_same_window = seg.window << self.wscale == self.wnd
         is_duplicate = not acked and not seg.length and has_same_window and self.nxt > una
 
+        # `on_header` updates the window, and handles an ordinary ACK. Any other needs the loss recovery of
+        # `on_ack`.
         is_plain = not (blocks or dsack_bytes or is_duplicate)
         if not self.on_header(seg.seq, ack, seg.window, now, is_plain):
             echo_age = ts.age(seg.ts_ecr, now) if seg.ts_val >= 0 else -1
@@ -502,7 +511,7 @@ class Sender:
                     self.probes = 0
                     self.stalled_since = NEVER
                 self.wnd = window
-                if window >= self.max_wnd:  # if equal, the two fields share one int object
+                if window >= self.max_wnd:  # also if equal: sharing one int object saves memory
                     self.max_wnd = window
         if self.retries and (self.timer is PERSIST or not self.wnd):
             self.retries = 0  # a peer that acknowledges window probes is alive (RFC 9293 3.8.6.1)
@@ -518,8 +527,8 @@ class Sender:
         if (
             board.sacked
             or board.lost
-            or self._tlp_end
-            or self._reno_sacked
+            or self._tlp_end  # a tail loss probe is unanswered
+            or self._reno_sacked  # a peer without SACK has sent duplicate ACKs
             or self.mode is not OPEN
             or self.timer is REORDER
         ):
@@ -552,7 +561,7 @@ class Sender:
             self.stalled_since = now
             self.arm(now)
         else:
-            self.nxt = ack  # shares one int object with `una`, to save memory
+            self.nxt = ack  # the same value, but sharing the int object of `una` saves memory
             self.stalled_since = self.timer_at = NEVER
             self.timer = NO_TIMER
         return True
@@ -560,7 +569,7 @@ class Sender:
     def on_ack(
         self, ack: int, sack: list[tuple[int, int]], dsack: int, duplicate: bool, echo: Micros, now: Micros
     ) -> None:
-        """Process any acceptable ACK (una <= ack <= nxt).
+        """Process an acceptable ACK (una <= ack <= nxt) with loss detection, recovery and congestion control.
 
         `sack` has its SACK blocks between ack and nxt, extended, and `dsack` is the number of bytes that it
         reports by DSACK. `duplicate` says that it is a duplicate ACK as RFC 5681 defines it. `echo` is the
@@ -581,15 +590,16 @@ class Sender:
             self.rtt.on_progress()
             self._rto_base = now
             if self.mode is not OPEN:
-                self._tlp_end = 0  # recovery continues and may send another probe
+                self._tlp_end = 0  # recovery continues, and may send another tail loss probe
             self.stalled_since = now if self.nxt > ack else NEVER
             if self._reno_sacked:
-                # Duplicate ACKs have already reported all of these bytes but the missing segment.
+                # Without SACK, duplicate ACKs have counted bytes as delivered. This ACK covers such bytes,
+                # and the one segment that was missing, so take them out of that count.
                 self._reno_sacked = max(self._reno_sacked - acked + self.mss, 0)
         in_order_count = len(delivered_records)
         for start, end in sack:
             delivered_records += board.sack(start, end)
-        self._measure(delivered_records, in_order_count, echo, now)
+        self._update_rtt_and_rack(delivered_records, in_order_count, echo, now)
         delivered_bytes = acked + board.sacked - sacked_before
 
         # The ACK may end a recovery, or show that it was needless.
@@ -613,38 +623,39 @@ class Sender:
         self._update_cwnd(acked, delivered_bytes, has_new_loss, now)
         self.arm(now)
 
-    def _measure(
+    def _update_rtt_and_rack(
         self, delivered: list[SentSegment], in_order_count: int, echo_age: Micros, now: Micros
     ) -> None:
-        """Take an RTT sample (RFC 6298 section 3) and update RACK by the newly `delivered` records.
+        """Take an RTT sample (RFC 6298 section 3) and update RACK by the newly `delivered` segments.
 
         The first `in_order_count` of them were acknowledged, the others SACKed. `echo_age` is the age of the
         echoed timestamp, or -1.
         """
-        sample = -1
-        resent_at = -1
+        rtt_sample = -1  # none yet
+        last_resent_at = -1  # stays -1 if none of the segments was retransmitted
         for index, sent in enumerate(delivered):
             age = now - sent.at
             if not sent.retrans:
-                sample = age
+                rtt_sample = age
             else:
-                if sent.at > resent_at:
-                    resent_at = sent.at
-                # An older echo shows that an earlier transmission was delivered (RFC 8985 6.2 step 2).
-                # The echo is that of an in-order segment, so it says nothing about SACKed ones.
+                if sent.at > last_resent_at:
+                    last_resent_at = sent.at
+                # RACK skips a retransmission if the echoed timestamp is older, by more than its resolution of
+                # 1 ms: an earlier copy was delivered (RFC 8985 6.2 step 2). The echo says nothing about
+                # SACKed segments.
                 if index < in_order_count and echo_age > age + MILLISECOND:
                     continue
             self.rack.on_delivered(sent, self.rtt, now)
 
-        if resent_at >= 0:
-            # Records that were sent once have waited for the retransmission, so their age is no RTT. That of
-            # the retransmission is one, if the echo shows that this ACK is for it (Karn's algorithm).
-            age = now - resent_at
+        if last_resent_at >= 0:
+            # The ACK of the other segments has waited for the retransmission, so their age is no RTT. Use the
+            # retransmission's age, but only if the echo shows that this ACK is for it (Karn's algorithm).
+            age = now - last_resent_at
             is_for_retransmission = 0 <= echo_age <= age + MILLISECOND
-            sample = age if is_for_retransmission else -1
+            rtt_sample = age if is_for_retransmission else -1
 
-        if sample >= 0:
-            self.rtt.sample(sample, now)
+        if rtt_sample >= 0:
+            self.rtt.sample(rtt_sample, now)
 
     def _count_duplicates(self, duplicate: bool, acked: int) -> None:
         if acked > 0:
@@ -655,6 +666,7 @@ class Sender:
                 self._reno_sacked = min(self._reno_sacked + self.mss, max(self.flight - self.mss, 0))
 
     def _find_losses(self, acked: int, now: Micros) -> None:
+        """Mark segments as lost after an ACK: by RACK if the peer has SACK, otherwise by NewReno."""
         if self.sack_ok:
             self._run_rack(now)
         elif self.mode is OPEN and self._dupacks == DUP_THRESH and self.una > self._recover:
@@ -663,9 +675,10 @@ class Sender:
             self.board.mark_first_lost(self.mss)  # a partial ACK (RFC 6582 3.2 step 3)
 
     def _run_rack(self, now: Micros) -> None:
+        """Let RACK mark overdue segments as lost, and set a timer for those that may only be reordered."""
         recovering = self.mode is not OPEN
-        window = self.rack.reo_wnd(self.rtt, recovering, self.board.sacked // self.mss)
-        wait = self.rack.detect(self.board, window, now)
+        reordering_window = self.rack.reo_wnd(self.rtt, recovering, self.board.sacked // self.mss)
+        wait = self.rack.detect(self.board, reordering_window, now)
         if wait:
             self.timer = REORDER
             self.timer_at = now + wait
@@ -673,21 +686,22 @@ class Sender:
             self.timer = NO_TIMER
 
     def _enter_recovery(self, now: Micros) -> None:
+        """Begin fast recovery, which lasts until all data that was sent so far is acknowledged."""
         self.mode = RECOVERY
         self._recover = self.nxt
-        self._may_exceed_cwnd = True
+        self._may_exceed_cwnd = True  # the first retransmission leaves at once
         self._prr = Prr(self.flight)
-        self._save_window(now)
+        self._save_window(now)  # to restore cwnd if the loss proves spurious
         self.cc.on_congestion(self.flight, now)
         self.cwr_pending = True
-        self._tlp_end = 0
+        self._tlp_end = 0  # forget any tail loss probe
 
     def _leave_recovery(self, acked: int, now: Micros) -> None:
         """End a loss recovery once all that was in flight at its start is acknowledged."""
         if self.mode is OPEN or self.una < self._recover:
             return
 
-        if self.mode is RECOVERY:
+        if self.mode is RECOVERY:  # fast recovery, as opposed to recovery after a timeout
             self.cc.reduce()
             self.rack.on_recovered()
         if self._undo is not None:
@@ -717,7 +731,7 @@ class Sender:
         slow start here.
         """
         hystart = self._hystart
-        if hystart is not None and self.cc.ssthresh == INFINITE:
+        if hystart is not None and self.cc.ssthresh == INFINITE:  # only in the first slow start
             acked = hystart.on_ack(acked, self.una, self.nxt, self.mss, self.rtt.latest)
             if hystart.is_over:
                 self.cc.end_slow_start()
@@ -742,8 +756,10 @@ class Sender:
     # --- tail loss probe (RFC 8985 section 7) ---
 
     def probe_record(self) -> tuple[SentSegment, int] | None:
-        """Return the record of the segment in flight that was sent last, and its size, to repeat it as a tail
-        loss probe. Return None if nothing is in flight.
+        """Return the segment to repeat as a tail loss probe, and its size: the one in flight that was sent
+        last.
+
+        Return None if nothing is in flight.
         """
         # The records in flight form a ring in the order of sending, with `ring` as its sentinel.
         board = self.board
@@ -760,7 +776,7 @@ class Sender:
 
     def on_probe_sent(self, retransmission: bool) -> None:
         self._tlp_end = self.nxt
-        self._tlp_retrans = retransmission
+        self._tlp_was_retransmission = retransmission
 
     def force_retransmission(self) -> None:
         """Let the next retransmission ignore cwnd. That retransmission serves as the tail loss probe if all
@@ -781,11 +797,13 @@ class Sender:
 
         `dsack` says that the ACK has a DSACK block, and `duplicate` that it is a duplicate ACK without SACK
         blocks.
+
+        `_tlp_end` is SND.NXT at the time of the probe. Setting it to 0 marks the probe as answered.
         """
         if not self._tlp_end or ack < self._tlp_end:
             return  # there is no probe, or this ACK is from before it
 
-        if not self._tlp_retrans or dsack:
+        if not self._tlp_was_retransmission or dsack:
             self._tlp_end = 0  # the probe had new data, or was needless
         elif ack > self._tlp_end:
             # Later data is acknowledged, and the probe was not reported as a duplicate: the original was
@@ -896,10 +914,10 @@ class Sender:
             board.forget_sacks()
 
         # All data whose ACK is overdue counts as lost, and the first segment in any case.
-        ring = board.ring
+        ring = board.ring  # the sentinel of a circular list of the segments in flight, by time of sending
         timeout = self.rack.rtt + self.rack.reo_wnd(self.rtt, True, 0)
         while (oldest := ring.newer) is not ring and oldest.at + timeout <= now:
-            board.mark_lost(oldest)
+            board.mark_lost(oldest)  # this takes it off the list
         board.mark_first_lost(self.mss)
         self.arm(now)
 
@@ -908,23 +926,23 @@ class Sender:
     def _save_window(self, now: Micros) -> None:
         self._undo = CwndUndo(self.cc.cwnd, self.cc.ssthresh, self.board.retrans_ever, now)
 
-    def _undo_by_echo(self, echo: Micros, now: Micros) -> None:
-        """End recovery and restore cwnd if the echoed timestamp, whose age is `echo`, shows that the
+    def _undo_by_echo(self, echo_age: Micros, now: Micros) -> None:
+        """End recovery and restore cwnd if the echoed timestamp, whose age is `echo_age`, shows that the
         retransmission was spurious (RFC 3522, RFC 4015).
         """
         undo = self._undo
-        if undo is None or not undo.echo_is_older(echo, now) or self.mode is OPEN:
+        if undo is None or not undo.echo_is_older(echo_age, now) or self.mode is OPEN:
             return
 
-        # An undo visits each record that is marked lost. A hostile peer must not force that with each ACK, so
-        # the work is limited by the progress since the last undo.
+        # An undo takes time for each segment that is marked lost, and a hostile peer must not force that with
+        # each ACK. So skip it if many more are marked than were acknowledged since the last undo.
         acked_segments = (self.una - self._undone_at) // self.mss
         if self.board.marked > _FEW_RECORDS + acked_segments:
             return
         self._undone_at = self.una
 
         if self.mode is RECOVERY:
-            self.rack.on_reordering()
+            self.rack.on_reordering()  # what looked like a loss was reordering
         self.mode = OPEN
         self._has_timed_out = False
         self._may_exceed_cwnd = False
@@ -932,13 +950,14 @@ class Sender:
         self._restore(undo)
 
     def _undo_by_dsack(self) -> None:
+        """Restore cwnd after a recovery, if DSACKs show that all its retransmissions were needless."""
         undo = self._undo
         if undo is None or self.mode is not OPEN:
             return
         if undo.all_were_duplicates(self.board.retrans_ever):
             self._restore(undo)
         elif undo.is_over(self.una):
-            self._undo = None
+            self._undo = None  # no more DSACKs are expected
 
     def _restore(self, undo: CwndUndo) -> None:
         self.cc.restore(undo.cwnd, undo.ssthresh)
@@ -953,7 +972,7 @@ class Sender:
         self.mss = mss
         self.cc.on_mss(mss)
 
-        # They are retransmitted at once. cwnd stays, because this loss is no sign of congestion.
+        # Segments that were too large are retransmitted at once. cwnd stays, as this loss is no congestion.
         if is_smaller and self.board.mark_larger_lost(mss):
             self.mode = LOSS
             self._recover = self.nxt

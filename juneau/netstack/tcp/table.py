@@ -85,7 +85,7 @@ class TcpLayer(TcpContext):
         self._half_open = SynQueue(self, secret)
         self._time_wait: OrderedDict[FourTuple, TimeWait] = OrderedDict()
         """The connections in TIME-WAIT, in order of expiry."""
-        self.forwarder: PendingSyns | None = None
+        self.forwarder: PendingSyns | None = None  # if set, it gets the SYNs that no listener takes
 
     # --- input ---
 
@@ -127,10 +127,11 @@ class TcpLayer(TcpContext):
             )
             has_usual_options = layout == _TIMESTAMP_LAYOUT
         else:
-            ts_val = -1
+            ts_val = -1  # no timestamp
             ts_ecr = 0
             has_usual_options = header_bytes == _FIXED_HEADER_BYTES
 
+        # Find the connection, and try the fast path for the next expected segment (header prediction).
         flow: Any = (dst, dst_port, src, src_port)
         entry = self._table.get(flow)  # equal to, and hashed as, a FourTuple
         if (
@@ -155,7 +156,7 @@ class TcpLayer(TcpContext):
         elif isinstance(entry, TcpConnection):
             receive(entry, seg, now)
         else:
-            entry.receive(seg, now)
+            entry.receive(seg, now)  # half-open, or in TIME-WAIT
 
     def _receive_new(self, flow: FourTuple, seg: Segment, now: Micros, after: int | None) -> None:
         """Process a segment that belongs to no connection: in LISTEN, or in CLOSED (RFC 9293 3.10.7.1).
@@ -195,7 +196,7 @@ class TcpLayer(TcpContext):
             return
 
         snd = conn.snd
-        is_in_flight = low(seq - snd.una) < snd.flight
+        is_in_flight = low(seq - snd.una) < snd.flight  # `low` is modulo 2**32
         if not is_in_flight:
             self.counters.drop("tcp.drop.icmp_not_in_flight")
         elif kind is IcmpErrorKind.FRAG_NEEDED:
@@ -229,6 +230,7 @@ class TcpLayer(TcpContext):
         out: list[TxPacket] = []
         self.has_urgent_ack = False
 
+        # Packets that are built already, such as RSTs, go first.
         replies = self.replies
         while replies and len(out) < budget:
             out.append(replies.popleft())
@@ -363,7 +365,7 @@ class TcpLayer(TcpContext):
         self._time_wait[conn.flow] = entry
         self._add(entry)
         if is_ack_due:
-            self._ready(entry)
+            self._ready(entry)  # the record now sends the ACK of the peer's FIN
 
         if len(self._time_wait) > self.limits.time_wait:
             self.counters.add("tcp.time_wait_overflow")
@@ -411,7 +413,7 @@ class TcpLayer(TcpContext):
                 transitions.finish(entry, CloseReason.ABORTED)
             elif isinstance(entry, HalfOpenConnection):
                 entry.reset(now)
-            else:
+            else:  # TIME-WAIT
                 self._remove(entry)
 
         listeners = [listener for listener in self._listeners.values() if listener.local.ip == ip]
@@ -426,7 +428,7 @@ class TcpLayer(TcpContext):
                 transitions.finish(entry, CloseReason.ABORTED)
             elif isinstance(entry, HalfOpenConnection):
                 entry.remove()
-            else:
+            else:  # TIME-WAIT
                 self._remove(entry)
 
     # --- timers ---

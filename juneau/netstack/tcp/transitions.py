@@ -85,11 +85,11 @@ def establish(
     snd.establish(
         mss, handshake.snd_wscale, window, wl1, now, rtt=rtt, sack_ok=handshake.sack, syn_lost=syn_lost
     )
-    conn._data_at = now
+    conn._data_at = now  # the time since the last received data counts from here
     conn._hs = None
     move(conn, Cause.SYN_ACKED)
 
-    # The application may have asked for these during the handshake.
+    # During the handshake, the application may have turned on keepalive or closed its sending half.
     if conn.keepalive.on:
         start_keepalive(conn, now)
     if snd.fin:
@@ -97,7 +97,10 @@ def establish(
 
 
 def _segment_size(conn: TcpConnection, now: Micros, max_mtu: int = 0) -> int:
-    """Return the payload bytes of a full segment for the path MTU, and update what else depends on that MTU.
+    """Return the payload bytes of a full segment for the current path MTU.
+
+    This also sets the most bytes that `conn` sends at once (`_max_payload`), and the time at which it tries a
+    larger MTU (`_resize_at`).
 
     `max_mtu` is a further limit, unless it is 0.
     """
@@ -134,37 +137,38 @@ def fall_back(conn: TcpConnection, mtu: int, now: Micros, *, is_confirmed: bool)
     Full-sized segments are tried again once the data in flight is acknowledged. With `is_confirmed`, such a
     try has already failed, and the next one waits for two minutes.
     """
-    on_path_mtu(conn, now, mtu)
+    on_path_mtu(conn, now, mtu)  # lowers the MSS
 
     if is_confirmed and conn._fallback is not None:
         conn._fallback.mtu = 0  # from now on, the number of timeouts selects the MTU
-        conn._resize_at = now + _FALLBACK_LIFETIME
+        conn._resize_at = now + _FALLBACK_LIFETIME  # when to try full-sized segments again
     else:
         conn._fallback = MtuFallback(mtu, recover=conn.snd.nxt)
-        conn._resize_at = now
+        conn._resize_at = now  # no delay: the try waits only for the ACK of `recover`
 
 
 def try_larger_segments(conn: TcpConnection, now: Micros) -> None:
-    """Return from a reduced segment size to the largest that the path MTU allows.
+    """Raise a reduced MSS again, to the largest that the path MTU allows.
 
-    Call it before sending new data, once the time `conn._resize_at` has come. If timeouts caused the
-    reduction (`fall_back`), it does nothing until the data that was then in flight is acknowledged.
+    This runs before each send of new data, once the time `conn._resize_at` has come. The MSS was reduced
+    either by an ICMP error, or after timeouts that suggested an MTU black hole.
     """
     snd = conn.snd
-    fallback = conn._fallback
-    if fallback is not None and snd.una < fallback.recover:
-        return
+    black_hole = conn._fallback  # None unless timeouts caused the reduction
+    if black_hole is not None and snd.una < black_hole.recover:
+        return  # the data that timed out must first get through in small segments
 
+    # Recompute the MSS from the path MTU alone. This also postpones or cancels `_resize_at`.
     on_path_mtu(conn, now)
-    if fallback is None:
+    if black_hole is None:
         return
 
-    # The next full segment is the probe: if it times out too, the path is a black hole.
+    # The next full segment tests the suspicion: if it times out too, the black hole is real.
     unsent_bytes = snd.queue.end - snd.nxt
     if unsent_bytes >= snd.mss:
-        fallback.probe_end = snd.nxt + snd.mss
+        black_hole.probe_end = snd.nxt + snd.mss
     else:
-        conn._resize_at = now  # too little data for a probe
+        conn._resize_at = now  # too little data for a full segment, so run again at the next send
 
 
 def take_fin(conn: TcpConnection, now: Micros) -> None:
@@ -177,12 +181,14 @@ def take_fin(conn: TcpConnection, now: Micros) -> None:
 
 
 def on_fin_acked(conn: TcpConnection, now: Micros) -> None:
+    """Move to the state that follows the ACK of our FIN: TIME-WAIT, CLOSED or FIN-WAIT-2."""
     move(conn, Cause.FIN_ACKED)
     if conn.state is TIME_WAIT:
         _enter_time_wait(conn, now)
     elif conn.state is CLOSED:
         _end(conn, CloseReason.NORMAL)
     elif conn.detached:
+        # The application has closed both halves, so limit the wait for the peer's FIN.
         watch(conn, IdleTimer.FIN_WAIT_2, now + conn._layer.settings.fin_wait_2)
 
 

@@ -117,14 +117,16 @@ class Dispatcher:
         """
 
         self._last_batch_had_several = False
-        """If not, the next batch may be a single frame too, so GRO starts only at its second frame."""
+        """Whether the last batch had several frames. If not, the next is probably a single frame too, so the
+        grouping of UDP datagrams starts only at its second frame.
+        """
         self._frame_limits: dict[Callable[[], bytes | None], float] = {}
         """For each queue whose last batch had many datagrams, the number of frames that could have been
         handled in `turn_us`. It limits that queue's next batch. The key is the queue's `read` function.
         """
         self._quick_us = quick_us
         self._turn_us = turn_us
-        self._ip_at = (vnet.HEADER_BYTES if vnet_header else 0) + _ETHERNET_BYTES
+        self._ip_at = (vnet.HEADER_BYTES if vnet_header else 0) + _ETHERNET_BYTES  # the IP header's offset
 
     def read_one(self, read: Callable[[], bytes | None]) -> int:
         """Read and deliver one frame, without looking for a second one. Return 1, or 0 if the queue was
@@ -135,11 +137,11 @@ class Dispatcher:
             return 0
         self.last_bytes = size = len(frame)
 
-        path = self._path_of(frame)
+        path = self._path_of(frame)  # identifies the sending Pod; None if the frame is not to be delivered
         if path is not None:
-            touched: dict[int, StackInput] = {}
-            self._deliver(frame, size, path, monotonic_us(), touched)
-            self._settle(touched)
+            stacks_to_settle: dict[int, StackInput] = {}
+            self._deliver(frame, size, path, monotonic_us(), stacks_to_settle)
+            self._settle(stacks_to_settle)  # the stack runs its handlers and sends its replies
         return 1
 
     def read_batch(self, read: Callable[[], bytes | None], budget: int) -> int:
@@ -155,10 +157,11 @@ class Dispatcher:
         `read` returns None if the queue is empty. If it raises OSError, the frames read before are delivered,
         then the error is raised.
         """
-        now = monotonic_us()
-        touched: dict[int, StackInput] = {}
-        flows: udp_gro.BatchesByFlow = {}
+        began_at = monotonic_us()
+        stacks_to_settle: dict[int, StackInput] = {}  # by VPC; each runs its handlers once, at the end
+        udp_flows: udp_gro.BatchesByFlow = {}
 
+        # The spare budget prolongs a quick batch. Both budgets may shrink after a batch of many datagrams.
         spare_budget = (PROLONGED - 1) * budget
         is_shortened = bool(self._frame_limits) and read in self._frame_limits
         if is_shortened:
@@ -185,7 +188,7 @@ class Dispatcher:
                     and frame[udp_gro.PROTOCOL_AT] == self._gro_protocol
                 ):
                     frames = chain((frame,), islice(iter(read, None), budget_left - 1))
-                    count, frame = udp_gro.gather(flows, frames)
+                    count, frame = udp_gro.gather(udp_flows, frames)
                     frames_read += count
                     datagrams_read += count
                     budget_left -= count
@@ -196,37 +199,42 @@ class Dispatcher:
 
                 # A later frame must not overtake these datagrams. Many flows take long to deliver, which the
                 # time limits below must include.
-                if flows and (frame is not None or len(flows) > _CLOCK_EVERY):
-                    self._deliver_flows(flows, now, touched)
+                if udp_flows and (frame is not None or len(udp_flows) > _CLOCK_EVERY):
+                    self._deliver_flows(udp_flows, began_at, stacks_to_settle)
 
                 if frame is not None:
                     frames_read += 1
-                    # A queue mostly has frames of one Pod, whose headers are equal.
+                    # Find the sending Pod, unless the link headers equal those of the last frame, as is
+                    # usual.
                     if path is None or size < ip_at + _MIN_IPV4 or frame[:ip_at] != last_headers:
                         path = self._path_of(frame)
                         last_headers = frame[:ip_at]
-                    packets = 1 if path is None else self._deliver(frame, size, path, now, touched)
+                    packets = (
+                        1 if path is None else self._deliver(frame, size, path, began_at, stacks_to_settle)
+                    )
                     if size < _BULK_BYTES or packets > _BULK_COST:
                         budget_left -= packets
                     else:
                         budget_left -= _BULK_COST
 
                 # A quick batch is prolonged, and a slow one ends early.
-                if budget_left <= 0 and spare_budget >= budget and monotonic_us() - now < self._quick_us:
+                if budget_left <= 0 and spare_budget >= budget and monotonic_us() - began_at < self._quick_us:
                     budget_left = budget
                     spare_budget -= budget
                 elif frames_read >= check_clock_at:
                     check_clock_at = frames_read + _CLOCK_EVERY
-                    if monotonic_us() - now >= self._turn_us:
+                    if monotonic_us() - began_at >= self._turn_us:
                         break
         finally:
-            if flows:
-                self._deliver_flows(flows, now, touched)
-            self._settle(touched)
+            if udp_flows:
+                self._deliver_flows(udp_flows, began_at, stacks_to_settle)
+            self._settle(stacks_to_settle)
 
         self._last_batch_had_several = frames_read > 1
+
+        # After many datagrams, limit this queue's next batch to what fits into `turn_us` at this speed.
         if datagrams_read >= _MIN_TIMED_FRAMES or (is_shortened and datagrams_read and budget_left <= 0):
-            elapsed_us = max(1, monotonic_us() - now)
+            elapsed_us = max(1, monotonic_us() - began_at)
             self._frame_limits[read] = frames_read * self._turn_us / elapsed_us
         return frames_read
 
@@ -242,41 +250,44 @@ class Dispatcher:
         return min(budget, max_frames), max_frames - budget
 
     def _deliver_flows(
-        self, flows: udp_gro.BatchesByFlow, now: Micros, touched: dict[int, StackInput]
+        self, flows: udp_gro.BatchesByFlow, now: Micros, stacks_to_settle: dict[int, StackInput]
     ) -> None:
         """Deliver the UDP datagrams that `flows` has grouped by flow, clear it, and add the stacks that got
-        any to `touched`. If a stack does not accept a flow's datagrams together, it gets them one by one.
+        any to `stacks_to_settle`. If a stack does not accept a flow's datagrams together, it gets them one by
+        one.
         """
         path: ReturnPath | None = None
-        last_front = b""
+        last_link_headers = b""
         for batch in flows.values():
             frames = batch.frames
             for index, frame in enumerate(frames):
                 # Frames with equal link headers are from one Pod, so its path is looked up once.
-                if path is None or batch.front != last_front:
+                if path is None or batch.front != last_link_headers:
                     path = self._path_of(frame)
-                    last_front = batch.front
+                    last_link_headers = batch.front
                 if path is None:
-                    continue
+                    continue  # `_path_of` has dropped, rejected or kept the frame
 
                 # The whole flow is offered once, with its first frame.
                 whole_flow = frames if index == 0 else None
-                delivered = self._deliver(frame, len(frame), path, now, touched, whole_flow)
+                delivered = self._deliver(frame, len(frame), path, now, stacks_to_settle, whole_flow)
                 if delivered > 1:
-                    break
+                    break  # the stack took the whole flow
 
         flows.clear()
 
     def _path_of(self, frame: bytes) -> ReturnPath | None:
-        """Return the path to the Pod that sent `frame`, from its stamp.
+        """Check a frame's link headers, and return the path for replies to the Pod that sent it.
 
-        Return None if the frame is already dealt with: it was dropped, the callback `defer` has kept it for
-        later, or BPF had denied it and it was passed on to be rejected.
+        BPF has overwritten the Ethernet addresses with a *stamp*: the Pod's Subnet and interface, each behind
+        a fixed tag.
+
+        Return None if the caller must not deliver the frame: it was dropped, rejected, or kept for later.
         """
         if len(frame) < self._ip_at + _MIN_IPV4:
             self._drop(frame, "rx.short")
             return None
-        gso_type = frame[1] if self._vnet_header else 0
+        gso_type = frame[1] if self._vnet_header else 0  # the second byte of the vnet header
         if gso_type and gso_type not in _GSO_KINDS:
             self._drop(frame, "rx.gso_kind")
             return None
@@ -285,6 +296,8 @@ class Dispatcher:
         dst_tag, subnet_id, src_tag, ifindex, ethertype = (
             stamp_fields(frame, ethernet_at) if IS_COMPILED else _unpack_stamp(frame, ethernet_at)
         )
+
+        # The usual case: a stamped IPv4 frame from a known interface, in that interface's Subnet.
         path = self.paths.get(ifindex)
         if (
             path is not None
@@ -294,21 +307,21 @@ class Dispatcher:
         ):
             return path
 
-        # The rest is rare: it finds out which of those checks has failed.
-        if src_tag == REJECT_TAG:
+        # One of those conditions has failed.
+        if src_tag == REJECT_TAG:  # BPF has denied the packet; a known sender gets an error
             if path is not None and path.subnet_id == subnet_id:
                 self._reject(frame, path)
         elif dst_tag != STAMP_TAG or src_tag != STAMP_TAG:
             self._drop(frame, "rx.no_stamp")
         elif ethertype != _ETH_P_IP:
             self._drop(frame, "rx.not_ip")
-        elif path is not None:
+        elif path is not None:  # the interface is known, but belongs to another Subnet
             self._drop(frame, "rx.wrong_subnet")
-        else:
-            return self._first_path(frame, ifindex, subnet_id)
+        else:  # the frame is valid, but its interface is not known yet
+            return self._path_of_new_interface(frame, ifindex, subnet_id)
         return None
 
-    def _first_path(self, frame: bytes, ifindex: int, subnet_id: int) -> ReturnPath | None:
+    def _path_of_new_interface(self, frame: bytes, ifindex: int, subnet_id: int) -> ReturnPath | None:
         """Return the path that the callback `new_path` gives for an interface that is not in `paths`.
 
         If there is none, pass the frame to the callback `defer` or drop it, and return None.
@@ -338,9 +351,9 @@ class Dispatcher:
         if destination in stack.stack.addresses:
             return
 
-        touched: dict[int, StackInput] = {}
-        self._deliver(frame, len(frame), path, monotonic_us(), touched)
-        self._settle(touched)
+        stacks_to_settle: dict[int, StackInput] = {}
+        self._deliver(frame, len(frame), path, monotonic_us(), stacks_to_settle)
+        self._settle(stacks_to_settle)
 
     def _deliver(
         self,
@@ -348,10 +361,10 @@ class Dispatcher:
         size: int,
         path: ReturnPath,
         now: Micros,
-        touched: dict[int, StackInput],
+        stacks_to_settle: dict[int, StackInput],
         datagrams: list[bytes] | None = None,
     ) -> int:
-        """Pass a frame of `size` bytes to its VPC's stack, and add that stack to `touched`.
+        """Pass a frame of `size` bytes to its VPC's stack, and add that stack to `stacks_to_settle`.
 
         `datagrams` has all frames of the same UDP flow, beginning with `frame`. They are delivered together
         if the stack accepts the batch, and otherwise only `frame` is. Return the number of packets handled. A
@@ -359,13 +372,13 @@ class Dispatcher:
         """
         vpc_id = path.vpc_id
         try:
-            stack = touched.get(vpc_id)
+            stack = stacks_to_settle.get(vpc_id)
             if stack is None:
                 stack = self.receiver(vpc_id)
                 if stack is None:
                     self._drop(frame, "rx.no_stack")
                     return 1
-                touched[vpc_id] = stack
+                stacks_to_settle[vpc_id] = stack
 
             if datagrams is not None:
                 try:
@@ -391,11 +404,12 @@ class Dispatcher:
                 stack.receive(packet, path, now, csum_ok)
                 return 1
 
+            # A UDP GSO packet holds several datagrams, which the stack must get one by one.
             gso_size = vnet.HEADER.unpack_from(frame)[3]
             count = _receive_datagrams(stack, packet, gso_size, path, now)
             if count:
                 return count
-            self._drop(frame, "rx.gso_kind")
+            self._drop(frame, "rx.gso_kind")  # it could not be split
         except Exception:  # noqa: BLE001
             # Stacks accept any bytes. If one raises because of a bug, other tenants must not be affected.
             self._drop(frame, "rx.stack_error")
@@ -408,8 +422,9 @@ class Dispatcher:
             ethernet = memoryview(frame)[self._ip_at - _ETHERNET_BYTES :]
             self.observer("in", (ethernet,), None, monotonic_us(), reason)
 
-    def _settle(self, touched: dict[int, StackInput]) -> None:
-        for vpc_id, stack in touched.items():
+    def _settle(self, stacks_to_settle: dict[int, StackInput]) -> None:
+        """Let each stack that got packets deliver its events and send its replies."""
+        for vpc_id, stack in stacks_to_settle.items():
             try:
                 stack.settle()
             except Exception:  # noqa: BLE001

@@ -19,7 +19,7 @@ from juneau.packetplane.types import PlaneError, PlaneSettings
 _log = logging.getLogger(__name__)
 
 _RETRIES: Final = Backoff(0.05, 5.0)
-_CLOSE_US: Final = 200
+_MAX_POLL_GAP_US: Final = 200
 """The most microseconds between two batches after which the event loop polls for the next one instead of
 sleeping. That also needs `busy_poll_us` above 0, and a last frame of at most `_SMALL_BYTES`.
 """
@@ -50,14 +50,16 @@ class TapReader:
         self._counters = counters
         self._on_reopened = on_reopened
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._retry: asyncio.TimerHandle | None = None
+        self._retry: asyncio.TimerHandle | None = None  # the next attempt to reopen a failed TAP
         self._retry_s = _RETRIES.first_s
-        self._last_at: Micros = 0
+
+        # Busy polling keeps the event loop awake while batches follow each other closely.
+        self._last_at: Micros = 0  # when the last batch was read
         self._quiet_batches = 0
         """How many more batches must follow the last pause before busy polling may begin."""
-        self._close_us = _CLOSE_US if settings.busy_poll_us else -1
+        self._max_poll_gap_us = _MAX_POLL_GAP_US if settings.busy_poll_us else -1  # -1: never poll
         self._is_polling = False
-        self._polls = 0
+        self._polls_since_batch = 0
         """The number of event loop iterations since the last batch, while busy polling."""
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -65,6 +67,7 @@ class TapReader:
         self._add_readers(loop)
 
     def stop(self) -> None:
+        """Stop reading the TAP, or stop trying to reopen it if it has failed."""
         if self._loop is None:
             return
         if self._retry is not None:
@@ -83,33 +86,36 @@ class TapReader:
             loop.remove_reader(fd)
 
     def _on_readable(self, read: Callable[[], bytes | None]) -> None:
+        """Deliver the frames of one queue of the TAP, and start busy polling if traffic is dense."""
         try:
-            if self._polls > 1:  # the last poll found nothing, so this frame is probably alone
-                taken = self._dispatcher.read_one(read)
+            if self._polls_since_batch > 1:  # the last poll found nothing, so this frame is probably alone
+                frames_read = self._dispatcher.read_one(read)
             else:
-                taken = self._dispatcher.read_batch(read, self._settings.frame_budget)
+                frames_read = self._dispatcher.read_batch(read, self._settings.frame_budget)
         except OSError as err:
             self._on_broken(err)
             return
-        self._counters["rx.frames"] += taken
+        self._counters["rx.frames"] += frames_read
         self._counters["rx.batches"] += 1
 
+        # The first few batches after an idle time never start polling. They may be a single request, whose
+        # packets are close together although nothing follows.
         now = monotonic_us()
         gap = now - self._last_at
         if gap > PAUSE:
             self._quiet_batches = QUIET_STEPS
         elif self._quiet_batches:
-            self._quiet_batches -= 1  # the packets of a single request are close too, but nothing follows
+            self._quiet_batches -= 1
         elif (
-            gap <= self._close_us
+            gap <= self._max_poll_gap_us
             and not self._is_polling
-            and self._dispatcher.last_bytes <= _SMALL_BYTES  # bulk data: larger batches are better
+            and self._dispatcher.last_bytes <= _SMALL_BYTES  # bulk data gains more from larger batches
         ):
-            self._poll_on()
+            self._schedule_poll()
         self._last_at = now
-        self._polls = 0
+        self._polls_since_batch = 0
 
-    def _poll_on(self) -> None:
+    def _schedule_poll(self) -> None:
         self._is_polling = self._loop is not None
         if self._loop is not None:
             self._loop.call_soon(self._poll)
@@ -122,10 +128,10 @@ class TapReader:
         """
         self._is_polling = False
         if monotonic_us() - self._last_at < self._settings.busy_poll_us:
-            self._polls += 1
-            self._poll_on()
+            self._polls_since_batch += 1
+            self._schedule_poll()
         else:
-            self._polls = 0
+            self._polls_since_batch = 0
 
     def _on_broken(self, err: OSError) -> None:
         """Handle a failed read, such as EBADFD or EIO after the device was removed.
@@ -143,15 +149,16 @@ class TapReader:
         self._retry = self._loop.call_later(self._retry_s, self._reopen)
 
     def _reopen(self) -> None:
+        """Try to open the failed TAP again and resume reading. If that fails, retry after a longer delay."""
         loop = self._loop
         self._retry = None
         if loop is None:
-            return
+            return  # the reader was stopped
         try:
             self.tap = Tap.open(self._settings)
             self._on_reopened(self.tap)
         except PlaneError as err:
-            self.tap.close()
+            self.tap.close()  # the new TAP is open if it was the callback that failed
             self._retry_s = _RETRIES.after(self._retry_s)
             _log.error("%s; trying again in %.1f s", err, self._retry_s)
             self._retry = loop.call_later(self._retry_s, self._reopen)

@@ -54,7 +54,7 @@ class Sender:
         self._counters = counters
         self._mac_of = mac_of
         self._sockets: dict[ReturnPath, FrameSocket] = {}
-        self._slow_ns = settings.slow_send_us * 1_000
+        self._slow_ns = settings.slow_send_us * 1_000  # a send that takes longer counts as slow
         self._slow_calls = SlowCalls()
         self.open_socket: Callable[[int], socket.socket] = partial(packet_socket.bound_to, settings)
         """The function that opens the socket for an ifindex. A process without CAP_NET_RAW replaces it."""
@@ -73,20 +73,22 @@ class Sender:
         for packet in packets:
             path, header, payload, gso_size, csum_start, csum_offset = packet
             try:
+                # `path` stands for the Pod's interface, whose socket is opened at its first packet.
                 link = sockets.get(path) or self._open_alive(path)  # type: ignore[call-overload]
                 if link is None:
                     self._drop(packet, "tx.no_path")
                     continue
 
+                # The Ethernet header depends on the source address, and is cached in the path.
                 source_ip = header[12:16]
-                link_header = path.ether.get(source_ip) or self._ether(path, source_ip)  # type: ignore[attr-defined, arg-type]
-                if offload:
+                link_header = path.ether.get(source_ip) or self._cache_ethernet_header(path, source_ip)  # type: ignore[attr-defined, arg-type]
+                if offload:  # a vnet header asks the kernel for segmentation and checksums
                     link_header = (
                         vnet.build(_ETHERNET_BYTES, len(header), gso_size, csum_start, csum_offset)
                         + link_header
                     )
 
-                if gso_size:
+                if gso_size:  # up to 64 KiB, which `sendmsg` takes without joining
                     link.sendmsg((link_header + header, *payload))
                 elif len(payload) > 1:  # for one segment, joining costs less than an iovec for each piece
                     link.send(b"".join((link_header, header, *payload)))
@@ -121,7 +123,7 @@ class Sender:
                 self._settings,
                 on_queued=lambda: self._counters.update(["tx.slow_pod"]),
                 on_error=lambda error: self._counters.update([_reason(error)]),
-                on_cheap=lambda: self._sockets.update({path: link}),
+                on_cheap=lambda: self._sockets.update({path: link}),  # unwrap the socket again
             )
 
     def _drop(self, packet: TxPacket, reason: str) -> None:
@@ -129,7 +131,7 @@ class Sender:
         if self.observer is not None:
             self.observer("out", complete_pieces(packet), packet.path, monotonic_us(), reason)
 
-    def _ether(self, path: ReturnPath, source: bytes) -> bytes:
+    def _cache_ethernet_header(self, path: ReturnPath, source: bytes) -> bytes:
         ether = path.nic.mac + self._mac_of(path, source) + _ETHERTYPE_IPV4
         path.ether[source] = ether
         return ether
@@ -169,7 +171,7 @@ class TapSender(Sender):
         super().__init__(settings, counters, lambda path, source: b"")
         self._link: FrameSocket = cast("FrameSocket", _TapLink(fd))
 
-    def _ether(self, path: ReturnPath, source: bytes) -> bytes:
+    def _cache_ethernet_header(self, path: ReturnPath, source: bytes) -> bytes:
         stamp = abi.Stamp(abi.STAMP_TAG, path.subnet_id, abi.STAMP_TAG, path.ifindex)
         path.ether[source] = ether = stamp.pack() + _ETHERTYPE_IPV4
         return ether

@@ -63,7 +63,7 @@ def test_syn_ack_offers_the_options_of_the_syn():
 
     # The MTU of 1,450 less 40 bytes of headers, and the scale that a buffer of 1 MiB needs.
     assert (tcp.mss, tcp.sack_ok, tcp.wscale) == (1_410, True, 5)
-    assert tcp.timestamps[1] == 7
+    assert tcp.timestamps[1] == 7  # the echo of the SYN's timestamp
 
 
 def test_syn_ack_offers_no_other_options():
@@ -82,11 +82,12 @@ def test_our_syn_offers_all_options_in_the_order_of_linux():
 
 @pytest.mark.parametrize(("offered", "used"), [(None, 536), (1_460, 1_000), (700, 700), (1, 48), (0, 536)])
 def test_the_smaller_mss_is_used_above_a_minimum(offered, used):
+    """Our own MSS is 1,000 and the minimum is 48. An offer of 0, or none, means TCP's default of 536."""
     host, listener = listening(PLAIN, Link(mtu=1_040))
     peer = Peer(host)
     peer.inject("S", options=b"" if offered is None else packets.mss(offered))
-    peer.one()
-    peer.inject("A", 1, 1)
+    peer.one()  # the SYN-ACK
+    peer.inject("A", seq=1, ack=1)
     conn = listener.accept()
     conn.send(bytes(3_000), host.now)
     assert len(peer.got()[0].payload) == used
@@ -107,9 +108,9 @@ def test_window_scale_applies_after_the_handshake_only(isns):
 
 def test_the_window_of_a_syn_ack_is_not_scaled(isns):
     _host, peer, conn = syn_sent(**isns)
-    peer.inject("SA", 0, 1, wnd=4_000, options=packets.mss(1_000) + packets.NOP + packets.wscale(7))
+    peer.inject("SA", seq=0, ack=1, wnd=4_000, options=packets.mss(1_000) + packets.NOP + packets.wscale(7))
     assert conn.snd.wnd == 4_000
-    peer.inject("A", 1, 1, wnd=4_000)
+    peer.inject("A", seq=1, ack=1, wnd=4_000)
     assert conn.snd.wnd == 4_000 << 7
 
 
@@ -120,14 +121,14 @@ def test_a_window_scale_above_14_counts_as_14():
 
 def test_our_window_grows_to_the_whole_buffer():
     _host, peer, conn = established(NO_TIMESTAMPS, wscale=7)
-    peer.inject("A", 1, 1, bytes(2_000))
+    peer.inject("A", seq=1, ack=1, payload=bytes(2_000))
     read_all(conn)
     assert peer.one().wnd << 5 == pytest.approx(1 << 20, abs=5_000)
 
 
 def test_without_scaling_the_window_is_at_most_65535():
     _host, peer, _conn = established(PLAIN)
-    peer.inject("A", 1, 1, bytes(2_000))
+    peer.inject("A", seq=1, ack=1, payload=bytes(2_000))
     assert peer.one().wnd <= 65_535
 
 
@@ -135,73 +136,81 @@ def test_without_scaling_the_window_is_at_most_65535():
 
 
 def test_paws_drops_an_old_segment_and_sends_an_ack(isns):
-    """RFC 7323 5.3."""
+    """A segment is dropped if its timestamp is older than the last, although it is in order (RFC
+    7323 5.3).
+    """
     host, peer, conn = established(TcpSettings(), **isns)
     peer.ts = 100
-    peer.inject("A", 1, 1, b"new")
+    peer.inject("A", seq=1, ack=1, payload=b"new")
     host.advance(20 * MILLISECOND)
     peer.ts = 99
-    peer.inject("A", 4, 1, b"old")
-    assert peer.one().ack == 4
+    peer.inject("A", seq=4, ack=1, payload=b"old")
+    assert peer.one().ack == 4  # only the three bytes of "new"
     assert read_all(conn) == b"new"
     assert host.counters["tcp.drop.paws"] == 1
 
 
 def test_paws_survives_a_timestamp_wrap(isns):
+    """The peer's 32-bit clock goes from 1 around to 0. Each step is below 2**31, and so counts as forward."""
     host, peer, conn = established(TcpSettings(), **isns)
     peer.ts = 2**31
-    peer.inject("A", 1, 1, b"a")
+    peer.inject("A", seq=1, ack=1, payload=b"a")
     host.advance(20 * MILLISECOND)
     peer.ts = 2**32 - 1
-    peer.inject("A", 2, 1, b"b")
+    peer.inject("A", seq=2, ack=1, payload=b"b")
     host.advance(20 * MILLISECOND)
     peer.ts = 0
-    peer.inject("A", 3, 1, b"c")
+    peer.inject("A", seq=3, ack=1, payload=b"c")
     assert read_all(conn) == b"abc"
 
 
 def test_paws_expires_after_24_days():
+    """After so long the peer's clock may have wrapped, so a lower timestamp is accepted (RFC 7323 5.5)."""
     host, peer, conn = established(TcpSettings())
     peer.ts = 1_000_000
-    peer.inject("A", 1, 1, b"a")
+    peer.inject("A", seq=1, ack=1, payload=b"a")
     host.advance(25 * 24 * 3_600 * SECOND)
     peer.ts = 5
-    peer.inject("A", 2, 1, b"b")
+    peer.inject("A", seq=2, ack=1, payload=b"b")
     assert read_all(conn) == b"ab"
 
 
 def test_which_timestamp_is_echoed(isns):
-    """RFC 7323 4.3: a delayed ACK echoes the first segment it covers; after a gap, the last one in order."""
+    """An ACK echoes the timestamp of the first segment that it newly acknowledges (RFC 7323 4.3)."""
     host, peer, _conn = established(TcpSettings(), **isns)
 
+    # One delayed ACK covers two segments. `timestamps` is the pair (value, echo).
     peer.ts = 10
-    peer.inject("A", 1, 1, bytes(100))
+    peer.inject("A", seq=1, ack=1, payload=bytes(100))
     peer.ts = 20
-    peer.inject("A", 101, 1, bytes(100))
+    peer.inject("A", seq=101, ack=1, payload=bytes(100))
     _, delayed_ack = host.advance(50 * MILLISECOND)[0]
     assert delayed_ack.tcp.timestamps[1] == 10
 
+    # A segment out of order does not change the echo.
     peer.ts = 30
-    peer.inject("A", 1_201, 1, bytes(100))  # after a gap of 1,000 bytes
+    peer.inject("A", seq=1_201, ack=1, payload=bytes(100))  # after a gap of 1,000 bytes
     (duplicate_ack,) = host.sent()
     assert duplicate_ack.tcp.timestamps[1] == 10
 
 
 def test_a_segment_without_the_negotiated_timestamp_is_dropped_by_default():
     _host, peer, conn = established(TcpSettings())
-    peer.ts = None
-    peer.inject("A", 1, 1, b"x")
+    peer.ts = None  # the peer stops sending timestamps
+    peer.inject("A", seq=1, ack=1, payload=b"x")
     assert conn.recv_queue_bytes == 0
+
+    # With the setting, the same segment is accepted.
     _host, peer, conn = established(adjusted(TcpSettings(), tolerate_missing_timestamps=True))
     peer.ts = None
-    peer.inject("A", 1, 1, b"x")
+    peer.inject("A", seq=1, ack=1, payload=b"x")
     assert conn.recv_queue_bytes == 1
 
 
 def test_a_reset_needs_no_timestamp():
     _host, peer, conn = established(TcpSettings())
     peer.ts = None
-    peer.inject("R", 1)
+    peer.inject("R", seq=1)
     assert conn.state is State.CLOSED
 
 
@@ -219,13 +228,15 @@ def test_an_endpoint_has_one_listener():
 
 def test_a_listener_on_one_address_precedes_one_on_any_address():
     host = Host(NO_TIMESTAMPS)
-    anywhere = host.tcp.listen(Endpoint(0, 80))
-    here = host.tcp.listen(OURS)
-    for ip, listener in ((OURS.ip, here), (OURS.ip + 5, anywhere)):
+    wildcard_listener = host.tcp.listen(Endpoint(0, 80))
+    specific_listener = host.tcp.listen(OURS)
+
+    # Both have port 80. Connect to the specific listener's address, and then to another.
+    for ip, listener in ((OURS.ip, specific_listener), (OURS.ip + 5, wildcard_listener)):
         peer = Peer(host, remote=Endpoint(ip, 80))
         peer.inject("S")
-        peer.one()
-        peer.inject("A", 1, 1)
+        peer.one()  # the SYN-ACK
+        peer.inject("A", seq=1, ack=1)
         assert host.take_events() == [Accepted(listener)]
         assert listener.accept().local.ip == ip
 
@@ -240,7 +251,7 @@ def test_backlog_like_linux():
         peer.inject("S")
         assert peer.one().flags == "SA"
     for peer in peers[:4]:
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
     assert (listener.waiting, host.tcp.half_open) == (3, 1)
 
     peers[4].inject("S")
@@ -250,51 +261,54 @@ def test_backlog_like_linux():
     # Once there is room, the fourth peer's next segment completes its handshake.
     while listener.accept() is not None:
         pass
-    peers[3].inject("A", 1, 1, b"waited")
+    peers[3].inject("A", seq=1, ack=1, payload=b"waited")
     assert read_all(listener.accept()) == b"waited"
 
 
 def test_closing_a_listener_resets_peers_in_established():
-    """These peers may wait for data. Other half-open connections get a RST only for their next segment."""
+    """A peer that has sent its last ACK may be waiting for data, so it gets a RST at once."""
     host, listener = listening(NO_TIMESTAMPS, backlog=0)
     queued, overflowed, silent = (Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i)) for i in range(3))
     for peer in (queued, overflowed, silent):
         peer.inject("S")
-        peer.one()
+        peer.one()  # the SYN-ACK
 
     # Two peers enter ESTABLISHED, but the accept queue has room for one.
-    queued.inject("A", 1, 1)
-    overflowed.inject("A", 1, 1)
+    queued.inject("A", seq=1, ack=1)
+    overflowed.inject("A", seq=1, ack=1)
     assert (listener.waiting, host.tcp.half_open) == (1, 2)
 
     listener.close(host.now)
     for peer, packet in zip((overflowed, queued), host.sent(), strict=True):
-        assert peer.see(packet).short == ("RA", 1, 0, 1)
+        assert peer.see(packet).short == ("RA", 1, 0, 1)  # flags, seq, length, ack
         assert packet.tcp.dport == peer.local.port
 
-    silent.inject("A", 1, 1)
-    assert silent.one().short == ("R", 1, 0, 0)
+    # The peer that had sent only a SYN gets its RST in reply to its next segment.
+    silent.inject("A", seq=1, ack=1)
+    assert silent.one().short == ("R", 1, 0, 0)  # flags, seq, length, ack
     assert host.tcp.half_open == 0
 
 
 def test_accepted_is_reported_if_the_queue_was_empty():
+    """Three handshakes complete and nobody accepts them, so only the first causes an event."""
     host, listener = listening(NO_TIMESTAMPS)
     for i in range(3):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S")
-        peer.one()
-        peer.inject("A", 1, 1)
+        peer.one()  # the SYN-ACK
+        peer.inject("A", seq=1, ack=1)
     assert host.take_events() == [Accepted(listener)]
 
 
 def test_closing_a_listener_resets_connections_not_accepted_yet():
     host, listener = listening(NO_TIMESTAMPS)
-    waiting, half = Peer(host), Peer(host, local=Endpoint(THEIRS.ip, 3_001))
-    for peer in (waiting, half):
+    waiting, half_open = Peer(host), Peer(host, local=Endpoint(THEIRS.ip, 3_001))
+    for peer in (waiting, half_open):
         peer.inject("S")
-        peer.one()
-    waiting.inject("A", 1, 1)
+        peer.one()  # the SYN-ACK
+    waiting.inject("A", seq=1, ack=1)  # only this peer completes its handshake
     host.take_events()
+
     listener.close(host.now)
     assert [p.tcp.flag_text for p in host.sent()] == ["RA"], (
         "the half-open connection gets no RST, as on Linux"
@@ -307,9 +321,9 @@ def test_a_connection_reset_before_accept_is_not_returned():
     host, listener = listening(NO_TIMESTAMPS)
     peer = Peer(host)
     peer.inject("S")
-    peer.one()
-    peer.inject("A", 1, 1)
-    peer.inject("R", 1)
+    peer.one()  # the SYN-ACK
+    peer.inject("A", seq=1, ack=1)
+    peer.inject("R", seq=1)
     assert [type(e) for e in host.take_events()] == [Accepted]
     assert listener.accept() is None
 
@@ -321,8 +335,8 @@ def test_connection_limit():
     host, listener = listening(NO_TIMESTAMPS, limits=Limits(connections=1))
     peer = Peer(host)
     peer.inject("S")
-    peer.one()
-    peer.inject("A", 1, 1)
+    peer.one()  # the SYN-ACK
+    peer.inject("A", seq=1, ack=1)
 
     # At the limit, no connection opens in either direction.
     other = Peer(host, local=Endpoint(THEIRS.ip, 3_001))
@@ -345,7 +359,7 @@ def test_the_connection_limit_also_holds_when_handshakes_end():
         peer.inject("S")
         assert peer.one().flags == "SA"
     for peer in peers:
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
     assert listener.waiting == 1
     assert host.counters["tcp.drop.connection_limit"] == 2
     assert host.counters["tcp.drop.accept_queue_full"] == 0
@@ -353,11 +367,13 @@ def test_the_connection_limit_also_holds_when_handshakes_end():
 
 def test_one_client_cannot_exhaust_the_connection_limit():
     host, listener = listening(NO_TIMESTAMPS, limits=Limits(connections=3, connections_per_client=2))
+
+    # One address tries three connections, and gets two.
     for port in (3_000, 3_001, 3_002):
         peer = Peer(host, local=Endpoint(THEIRS.ip, port))
         peer.inject("S")
         peer.got()
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
     assert listener.waiting == 2
     assert host.counters["tcp.drop.connection_limit"] == 1
 
@@ -376,7 +392,10 @@ def test_one_client_cannot_exhaust_the_connection_limit():
 
 @pytest.mark.parametrize("closed", [True, False])
 def test_queued_bytes_of_many_connections_are_bounded(closed):
-    """Each has less than the longest queue that a service may have. Closed ones still hold their data."""
+    """Send queues that are each of an allowed size must not add up beyond their client's share of memory.
+
+    That also holds after `close`, because a closed connection keeps its unacknowledged data.
+    """
     size = 900_000
     limit = 16 << 20
     host, listener = listening(NO_TIMESTAMPS, limits=Limits(send_queue_bytes=limit))
@@ -384,7 +403,7 @@ def test_queued_bytes_of_many_connections_are_bounded(closed):
     def queue_for(ip, port):
         peer = Peer(host, local=Endpoint(ip, port))
         peer.inject("S")
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
         conn = listener.accept()
         conn.send(bytes(size), host.now)
         if closed:
@@ -395,7 +414,7 @@ def test_queued_bytes_of_many_connections_are_bounded(closed):
         queue_for(THEIRS.ip, port)
     other_conn = queue_for(THEIRS.ip + 1, 3_039)
 
-    # One client may hold half of the limit.
+    # One client may hold half of the limit. The sum also has the other client's one queue.
     held = sum(conn.send_queue_bytes for conn in host.tcp.connections())
     assert limit / 2 - size < held <= limit / 2 + size
     assert other_conn.state >= State.ESTABLISHED, "another client has little"
@@ -409,28 +428,30 @@ def test_queued_bytes_of_many_connections_are_bounded(closed):
 
 
 def test_a_write_ends_as_many_connections_as_the_limit_needs():
-    """What another client has downloaded since may need more than one. The writer itself is the first."""
-    unit = 1 << 19
+    """A client's share of send memory shrinks as others queue data. Its next write may then reset several of
+    its connections, beginning with the one that writes.
+    """
+    unit = 1 << 19  # 512 KiB
     host, listener = listening(NO_TIMESTAMPS, limits=Limits(send_queue_bytes=32 * unit))
 
-    def connections(ip: int, count: int) -> list[TcpConnection]:
+    def open_with_one_unit_queued(ip: int, count: int) -> list[TcpConnection]:
         conns = []
         for port in range(count):
             peer = Peer(host, local=Endpoint(ip, 3_000 + port))
             peer.inject("S")
-            peer.inject("A", 1, 1)
+            peer.inject("A", seq=1, ack=1)
             conns.append(listener.accept())
             conns[-1].send(bytes(unit), host.now)
         return conns
 
-    first = connections(THEIRS.ip, 15)
-    second = connections(THEIRS.ip + 1, 8)
-    assert host.counters["tcp.unsent_quota"] == 0
+    first_client = open_with_one_unit_queued(THEIRS.ip, 15)
+    second_client = open_with_one_unit_queued(THEIRS.ip + 1, 8)
+    assert host.counters["tcp.unsent_quota"] == 0  # counts the connections that this limit has reset
 
     # A client may hold half of what the others leave: (32 - 8) / 2 = 12 units, and the first has 15.
-    first[0].send(b"x", host.now)
+    first_client[0].send(b"x", host.now)
     assert host.counters["tcp.unsent_quota"] == 3
-    assert {conn.state for conn in second} == {State.ESTABLISHED}
+    assert {conn.state for conn in second_client} == {State.ESTABLISHED}
 
 
 def test_every_connection_of_many_that_are_aborted_sends_a_rst():
@@ -438,8 +459,9 @@ def test_every_connection_of_many_that_are_aborted_sends_a_rst():
     for port in range(3_000):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + port))
         peer.inject("S")
-        peer.inject("A", 1, 1)
-    host.take(10_000)
+        peer.inject("A", seq=1, ack=1)
+    host.take(10_000)  # discard the handshakes' packets; 10,000 is the most to take
+
     while (conn := listener.accept()) is not None:
         conn.abort(host.now)
     assert len(host.take(10_000)) == 3_000
@@ -447,14 +469,20 @@ def test_every_connection_of_many_that_are_aborted_sends_a_rst():
 
 @pytest.mark.parametrize("tolerant", [True, False])
 def test_the_last_ack_of_a_handshake_must_be_in_the_window(tolerant):
-    """Also if a missing timestamp is tolerated."""
+    """Tolerating an ACK without a timestamp must not skip the check of its sequence number."""
     host, listener = listening(adjusted(TcpSettings(), tolerate_missing_timestamps=tolerant))
     peer = Peer(host)
-    peer.inject("S", options=packets.timestamps(1, 0) + b"\1\1")
-    peer.got()
-    peer.inject("A", 2**31, 1)
+
+    # The SYN negotiates timestamps, but neither ACK below has one.
+    peer.inject("S", options=packets.timestamps(1, 0) + packets.NOP + packets.NOP)
+    peer.got()  # discard the SYN-ACK
+
+    # An ACK far outside the window never completes the handshake.
+    peer.inject("A", seq=2**31, ack=1)
     assert listener.accept() is None
-    peer.inject("A", 1, 1)
+
+    # An ACK in the window does, if its missing timestamp is tolerated.
+    peer.inject("A", seq=1, ack=1)
     assert (listener.accept() is not None) == tolerant
 
 
@@ -463,6 +491,8 @@ def test_ports_outside_the_range_are_refused(port):
     host = Host()
     with pytest.raises(Misuse, match=f"port {port}"):
         host.tcp.listen(Endpoint(OURS.ip, port))
+
+    # Port 0 is valid as the local port, where it means any, but not as the remote one.
     for remote, local in ((port, 0), (80, port), (0, 0)):
         with pytest.raises(Misuse, match="port"):
             host.tcp.connect(
@@ -489,6 +519,8 @@ def test_ephemeral_ports_run_out():
     assert ports == {50_000, 50_001, 50_002}
     with pytest.raises(Refused):
         host.tcp.connect(THEIRS, local=Endpoint(OURS.ip, 0), path="p", now=host.now)
+
+    # The same local ports are still free for another destination.
     host.tcp.connect(Endpoint(THEIRS.ip, 81), local=Endpoint(OURS.ip, 0), path="p", now=host.now)
 
 
@@ -501,9 +533,9 @@ def test_buffered_bytes_of_all_connections_are_bounded():
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S", options=packets.mss(1_000))
         peer.got()
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
         for n in range(10):
-            peer.inject("A", 1 + 1_000 * n, 1, bytes(1_000))
+            peer.inject("A", seq=1 + 1_000 * n, ack=1, payload=bytes(1_000))
     assert host.tcp.buffered <= 50_000
     assert host.counters["tcp.drop.buffer_limit"] > 0
 
@@ -514,11 +546,13 @@ def test_buffered_bytes_of_all_connections_are_bounded():
 
 def test_sending_continues_at_the_buffer_limit():
     host, peer, conn = established(limits=Limits(buffered_bytes=0))
-    conn.snd.cc.cwnd = 1_000
+    conn.snd.cc.cwnd = 1_000  # one segment, so the second must wait for an ACK
     conn.send(bytes(2_000), host.now)
     assert peer.one().seq == 1
-    peer.inject("A", 1, 1_001, b"refused")
-    assert peer.one().short == ("A", 1_001, 1_000, 1)
+
+    # There is no memory for this segment's data, but its ACK still releases our second segment.
+    peer.inject("A", seq=1, ack=1_001, payload=b"refused")
+    assert peer.one().short == ("A", 1_001, 1_000, 1)  # flags, seq, length, ack
     assert host.counters["tcp.drop.buffer_limit"] == 1
 
 
@@ -529,26 +563,26 @@ def connections(count, limits):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S", options=packets.mss(1_000) + packets.SACK_OK)
         peer.got()
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
         yield host, peer, listener.accept()
 
 
 def test_the_buffer_limit_is_exact():
     limits = Limits(buffered_bytes=50_000)
-    everyone = list(connections(20, limits))
+    everyone = list(connections(20, limits))  # (host, peer, connection), all on the same host
     host = everyone[0][0]
 
     # Out-of-order data: 40,000 bytes in all, each part behind a gap.
     for _, peer, _ in everyone:
-        peer.inject("A", 1_001, 1, bytes(2_000))
+        peer.inject("A", seq=1_001, ack=1, payload=bytes(2_000))
         assert host.tcp.buffered <= 37_500, "the last quarter is for in-order data"
 
     # In-order data, far above the limit.
     for _, peer, _ in everyone:
-        peer.inject("A", 1, 1, bytes(30_000))
+        peer.inject("A", seq=1, ack=1, payload=bytes(30_000))
         assert host.tcp.buffered <= 50_000
     assert host.counters["tcp.drop.buffer_limit"] > 20
-    assert host.tcp.buffered >= 43_750, "the last eighth is shared out"
+    assert host.tcp.buffered >= 43_750, "only the reserve, one eighth of the limit, may be unused"
 
     # Reading frees all but the out-of-order data, and an abort frees that too.
     for _, _, conn in everyone:
@@ -560,13 +594,15 @@ def test_the_buffer_limit_is_exact():
 
 
 def test_the_part_within_the_buffer_limit_is_accepted_and_acknowledged():
-    ((host, peer, conn),) = connections(1, Limits(buffered_bytes=11_429))  # 10,000 and the reserve
+    # One eighth of the limit is a reserve, which leaves 10,000 bytes.
+    ((host, peer, conn),) = connections(1, Limits(buffered_bytes=11_429))
     stream = bytes(range(250)) * 120  # 30,000 bytes
 
-    # The peer always sends all the rest. Its FIN counts only in the last round, when all data fits.
+    # In each round the peer sends all remaining data and a FIN, of which 10,000 bytes fit. The FIN is
+    # accepted only in the last round, where it adds 1 to the ACK.
     received = b""
     for offset, expected_ack in ((0, 10_001), (10_000, 20_001), (20_000, 30_002)):
-        peer.inject("FA", 1 + offset, 1, stream[offset:])
+        peer.inject("FA", seq=1 + offset, ack=1, payload=stream[offset:])
         assert peer.one().ack == expected_ack
         received += read_all(conn)
 
@@ -580,41 +616,41 @@ def test_in_order_data_replaces_out_of_order_data_at_the_limit():
     (_, other_peer, other_conn), (_, peer, conn) = connections(2, limits)
 
     # 4,000 bytes wait behind two gaps.
-    peer.inject("A", 1_001, 1, b"b" * 2_000)
-    peer.inject("A", 4_001, 1, b"d" * 2_000)
+    peer.inject("A", seq=1_001, ack=1, payload=b"b" * 2_000)
+    peer.inject("A", seq=4_001, ack=1, payload=b"d" * 2_000)
 
     # Another connection takes the rest of the memory.
-    other_peer.inject("A", 1, 1, bytes(30_000))
+    other_peer.inject("A", seq=1, ack=1, payload=bytes(30_000))
     assert other_conn.recv_queue_bytes == 6_000
 
     # The segment that fills the first gap must be accepted even so.
     peer.got()
-    peer.inject("A", 1, 1, b"a" * 1_000)
+    peer.inject("A", seq=1, ack=1, payload=b"a" * 1_000)
     assert read_all(conn) == b"a" * 1_000 + b"b" * 2_000
     assert peer.got()[-1].ack == 3_001
 
     # The last data was dropped to make room, so the peer sends it again.
-    peer.inject("A", 3_001, 1, b"c" * 1_000 + b"d" * 2_000)
+    peer.inject("A", seq=3_001, ack=1, payload=b"c" * 1_000 + b"d" * 2_000)
     assert read_all(conn) == b"c" * 1_000 + b"d" * 2_000
 
 
 def test_a_window_probe_is_answered_at_the_buffer_limit():
     limits = Limits(rcv_buffer=4_000, buffered_bytes=9_143)  # two full buffers, and a reserve of one eighth
     (_, peer, conn), (host, other, _) = connections(2, limits)
-    peer.inject("A", 1, 1, bytes(4_000))
-    other.inject("A", 1, 1, bytes(4_000))
+    peer.inject("A", seq=1, ack=1, payload=bytes(4_000))
+    other.inject("A", seq=1, ack=1, payload=bytes(4_000))
     assert host.tcp.buffered == 8_000
 
     # The probe's byte is refused, but it gets an ACK.
     peer.got()
-    peer.inject("A", 4_001, 1, b"p")
+    peer.inject("A", seq=4_001, ack=1, payload=b"p")
     (ack,) = peer.got()
     assert (ack.ack, ack.wnd) == (4_001, 0)
 
     # Reading opens the window again.
     read_all(conn)
-    assert peer.got()[-1].wnd >= 4_000 - 31
-    peer.inject("A", 4_001, 1, b"p")
+    assert peer.got()[-1].wnd >= 4_000 - 31  # allows for rounding by a window scale of up to 5
+    peer.inject("A", seq=4_001, ack=1, payload=b"p")
     assert read_all(conn) == b"p"
 
 
@@ -641,11 +677,12 @@ def test_a_client_connects_by_syn_cookie(timestamps):
     client.remote_iss = answer.tcp.seq
     if timestamps:
         client.ts, client.ts_ecr = 51, answer.tcp.timestamps[0]
-    client.inject("A", 1, 1, b"request")
+    client.inject("A", seq=1, ack=1, payload=b"request")
     conn = listener.accept()
     assert read_all(conn) == b"request"
 
-    # The cookie rounds the MSS down to 1,360. Other options survive only in a timestamp, of 12 bytes.
+    # The cookie rounds the MSS down to 1,360. SACK and window scale survive only inside a timestamp, and that
+    # option takes 12 bytes of each segment.
     info = conn.info()
     if timestamps:
         assert (info.timestamps, info.sack, info.snd_wscale, info.snd_mss) == (True, True, 9, 1_348)
@@ -658,27 +695,32 @@ def test_a_client_connects_by_syn_cookie(timestamps):
 
 
 def test_cookies_expire(monkeypatch):
-    monkeypatch.setattr(SynCookies, "check", lambda *_: 1_360)  # as if a guessed cookie were right
+    """No cookie is accepted, not even a valid one, once 192 s have passed since the last was sent."""
+    monkeypatch.setattr(SynCookies, "check", lambda *_: 1_360)  # every cookie is valid, with this MSS
+
+    # Without room for half-open connections, every SYN gets a cookie.
     host, listener = listening(TcpSettings(), limits=Limits(half_open=0), iss=None)
-    for late, accepted in ((130 * SECOND, 1), (193 * SECOND, 0)):
+    for ack_delay, accepted in ((130 * SECOND, 1), (193 * SECOND, 0)):
         client = Peer(host)
         client.inject("S", options=packets.mss(1_400))
-        client.remote_iss = host.sent()[0].tcp.seq
-        host.now += late
-        client.inject("A", 1, 1)
+        client.remote_iss = host.sent()[0].tcp.seq  # the cookie
+        host.now += ack_delay
+        client.inject("A", seq=1, ack=1)
         assert listener.waiting == accepted
+        # Clean up for the next round.
         while (conn := listener.accept()) is not None:
             conn.abort(host.now)
         host.take()
 
 
 def test_a_wrong_cookie_gets_a_rst():
+    # Without room for half-open connections, every SYN gets a cookie.
     host, listener = listening(TcpSettings(), limits=Limits(half_open=0), iss=None)
     client = Peer(host)
     client.inject("S")
     (answer,) = host.sent()
-    client.remote_iss = answer.tcp.seq
-    client.inject("A", 1, 2)
+    client.remote_iss = answer.tcp.seq  # the cookie, to which `ack` below is relative
+    client.inject("A", seq=1, ack=2)  # 1 would be right
     assert [p.tcp.flag_text for p in host.sent()] == ["R"]
     assert listener.accept() is None
 
@@ -712,6 +754,7 @@ def test_frag_needed_lowers_the_mss_and_retransmits(isns):
 
 @pytest.mark.parametrize(("offset", "mtu"), [(-1, 700), (90_000, 700), (0, 9_000)])
 def test_an_invalid_frag_needed_is_ignored(offset, mtu):
+    """The error quotes a sequence number before or after the data in flight, or would raise the MTU."""
     host, peer, conn = established()
     conn.send(bytes(500), host.now)
     peer.got()
@@ -732,6 +775,8 @@ def test_port_unreachable_ends_a_handshake_but_not_a_connection():
     host, peer, conn = syn_sent()
     host.tcp.receive_icmp_error(flow(conn), IcmpErrorKind.PORT, 0, conn.snd.iss, host.now)
     assert host.take_events() == [Closed(conn, CloseReason.REFUSED)]
+
+    # An established connection survives the same error, although it quotes data that is in flight.
     host, peer, conn = established()
     conn.send(b"x", host.now)
     peer.got()
@@ -759,24 +804,26 @@ def test_congestion_experienced_is_echoed_until_cwr(isns):
     # E is the flag ECE, and C is CWR. A SYN with both asks for ECN.
     peer.inject("SEC", options=packets.mss(1_000))
     assert peer.one().flags == "SAE"
-    peer.inject("A", 1, 1)
+    peer.inject("A", seq=1, ack=1)
     conn = listener.accept()
 
     # A router marks one packet with CE (3). All ACKs echo that until the peer sends CWR.
-    peer.inject("A", 1, 1, b"a", tos=3)
+    peer.inject("A", seq=1, ack=1, payload=b"a", tos=3)
     assert peer.one().flags == "AE"
-    peer.inject("A", 2, 1, b"b" * 2_000)
+    peer.inject("A", seq=2, ack=1, payload=b"b" * 2_000)
     assert peer.got()[-1].flags == "AE"
-    peer.inject("AC", 2_002, 1, b"c" * 2_000)
+    peer.inject("AC", seq=2_002, ack=1, payload=b"c" * 2_000)
     assert peer.got()[-1].flags == "A"
 
     # Our own data has ECT(0) (2) in its IP header, and an echo reduces our cwnd.
     conn.send(bytes(8_000), host.now)
     (first, *_) = host.take()
     assert first.header[1] & 3 == 2
-    before = conn.snd.cc.cwnd
-    peer.inject("AE", 4_002, 1_001)
-    assert conn.snd.cc.cwnd < before
+    cwnd_before = conn.snd.cc.cwnd
+    peer.inject("AE", seq=4_002, ack=1_001)
+    assert conn.snd.cc.cwnd < cwnd_before
+
+    # Sending and the timers must not raise after the reduction.
     conn.send(bytes(100), host.now)
     host.advance(SECOND)
 
@@ -793,8 +840,8 @@ def test_ecn_is_off_by_default():
 
 def test_urgent_data_stays_in_the_stream(isns):
     _host, peer, conn = established(**isns)
-    peer.inject("AU", 1, 1, b"abc", urg=2)
-    peer.inject("A", 4, 1, b"def")
+    peer.inject("AU", seq=1, ack=1, payload=b"abc", urg=2)
+    peer.inject("A", seq=4, ack=1, payload=b"def")
     assert read_all(conn) == b"abcdef"
 
 
@@ -803,7 +850,7 @@ def test_urgent_data_stays_in_the_stream(isns):
 
 def test_a_delayed_ack_is_sent_after_its_delay(isns):
     host, peer, _conn = established(**isns)
-    peer.inject("A", 1, 1, b"x")
+    peer.inject("A", seq=1, ack=1, payload=b"x")
     assert peer.got() == []
     ((at, packet),) = host.advance(50 * MILLISECOND)
     assert at == host.tcp.settings.delayed_ack
@@ -812,11 +859,13 @@ def test_a_delayed_ack_is_sent_after_its_delay(isns):
 
 def test_every_second_full_segment_is_acknowledged_at_once(isns):
     _host, peer, _conn = established(**isns)
-    peer.inject("A", 1, 1, bytes(1_000))
+    peer.inject("A", seq=1, ack=1, payload=bytes(1_000))
     peer.got()
+
+    # The first segment has shown that a full one has 1,000 bytes. Eight more get four ACKs.
     acks = []
     for n in range(1, 9):
-        peer.inject("A", 1 + 1_000 * n, 1, bytes(1_000))
+        peer.inject("A", seq=1 + 1_000 * n, ack=1, payload=bytes(1_000))
         acks += [s.ack for s in peer.got()]
     assert len(acks) == 4
 
@@ -825,33 +874,35 @@ def test_a_gso_packet_has_a_bounded_number_of_segments():
     """The kernel would cut 64 KiB into 1,800 segments for a peer with the smallest MSS."""
     link = Link(mtu=1_450, checksum_offload=True, tso=True)
     host, _peer, conn = established(link=link, mss=48)
-    conn.snd.cc.cwnd = 1_000_000
+    conn.snd.cc.cwnd = 1_000_000  # so that cwnd is not the limit
     conn.send(bytes(60_000), host.now)
     sizes = [sum(map(len, packet.payload)) for packet in host.take()]
     assert sum(sizes) == 60_000
-    assert max(sizes) <= 128 * 48
+    assert max(sizes) <= 128 * 48  # at most 128 segments of the peer's MSS
 
 
 def test_only_acks_of_bulk_data_are_urgent(isns):
+    """An urgent ACK is sent before the application runs, instead of waiting to travel with its response."""
     host, peer, _conn = established(**isns)
-    peer.inject("A", 1, 1, b"x")
+    peer.inject("A", seq=1, ack=1, payload=b"x")
     assert not host.tcp.has_urgent_ack
 
-    peer.inject("A", 2, 1, bytes(1_000))
-    peer.inject("A", 1_002, 1, bytes(1_000))
+    # Two full segments count as bulk data.
+    peer.inject("A", seq=2, ack=1, payload=bytes(1_000))
+    peer.inject("A", seq=1_002, ack=1, payload=bytes(1_000))
     assert host.tcp.has_urgent_ack
-    peer.got()
+    peer.got()  # sends the ACK
     assert not host.tcp.has_urgent_ack
 
-    peer.inject("A", 4_002, 1, bytes(1_000))  # a gap: the peer's loss recovery needs the ACK
+    peer.inject("A", seq=4_002, ack=1, payload=bytes(1_000))  # a gap: the peer's loss recovery needs the ACK
     assert host.tcp.has_urgent_ack
 
 
 def test_data_carries_the_delayed_ack(isns):
     host, peer, conn = established(**isns)
-    peer.inject("A", 1, 1, b"ping")
+    peer.inject("A", seq=1, ack=1, payload=b"ping")
     conn.send(b"pong", host.now)
-    assert peer.one().short == ("A", 1, 4, 5)
+    assert peer.one().short == ("A", 1, 4, 5)  # flags, seq, length, ack
     assert conn.rcv.ack_at > host.now + SECOND
 
 
@@ -868,7 +919,7 @@ def test_nagle_delays_small_segments(isns):
     assert [len(s.payload) for s in peer.got()] == [1_000]
 
     # The ACK releases the rest of the 1,502 bytes.
-    peer.inject("A", 1, 1_002)
+    peer.inject("A", seq=1, ack=1_002)
     assert [len(s.payload) for s in peer.got()] == [502]
 
     conn.nodelay = True
@@ -879,12 +930,14 @@ def test_nagle_delays_small_segments(isns):
 def test_keepalive(isns):
     host, peer, conn = established(**isns)
     conn.set_keepalive(True, host.now, idle=10 * SECOND, interval=2 * SECOND, probes=3)
+
+    # The first probe follows the idle time. It is an empty segment with an old sequence number.
     ((at, probe),) = host.advance(11 * SECOND)
     assert at == 10 * SECOND
-    assert peer.see(probe).short == ("A", 0, 0, 1)
+    assert peer.see(probe).short == ("A", 0, 0, 1)  # flags, seq, length, ack
 
     # An answer restarts the idle time. Then three probes go unanswered.
-    peer.inject("A", 1, 1)
+    peer.inject("A", seq=1, ack=1)
     assert host.advance(9 * SECOND) == []
     seen = host.advance(60 * SECOND)
     assert [p.tcp.flag_text for _, p in seen] == ["A", "A", "A", "RA"]
@@ -892,26 +945,32 @@ def test_keepalive(isns):
 
 
 def test_answered_keepalive_probes_do_not_count(isns):
-    """Also if the interval is as long as the idle time, so that each timer finds an idle connection."""
+    """A connection that allows three unanswered probes survives ten answered ones.
+
+    The interval equals the idle time, so that the connection looks idle each time the timer fires.
+    """
     host, peer, conn = established(**isns)
     conn.set_keepalive(True, host.now, idle=10 * SECOND, interval=10 * SECOND, probes=3)
     for _ in range(10):
         ((_, probe),) = host.advance(10 * SECOND)
-        assert peer.see(probe).short == ("A", 0, 0, 1)
-        peer.inject("A", 1, 1)
+        assert peer.see(probe).short == ("A", 0, 0, 1)  # flags, seq, length, ack
+        peer.inject("A", seq=1, ack=1)
     assert conn.state is State.ESTABLISHED
 
 
 def test_user_timeout_starts_with_unacknowledged_data():
-    """smoltcp#1202."""
+    """Idle time does not count towards the user timeout (the bug smoltcp#1202)."""
     host, _peer, conn = established(adjusted(NO_TIMESTAMPS, user_timeout=5 * SECOND))
     host.advance(60 * SECOND)
     assert conn.state is State.ESTABLISHED
+
+    # The peer never acknowledges this byte, so the last packet is a RST, 5 s later.
     conn.send(b"x", host.now)
     started = host.now
     seen = host.advance(60 * SECOND)
-    assert seen[-1][1].tcp.flag_text == "RA"
-    assert seen[-1][0] == 5 * SECOND
+    last_sent_after, last_packet = seen[-1]
+    assert last_packet.tcp.flag_text == "RA"
+    assert last_sent_after == 5 * SECOND
     assert host.now - started == 60 * SECOND
     assert host.take_events() == [Closed(conn, CloseReason.TIMEOUT)]
 
@@ -926,15 +985,19 @@ def test_a_user_timeout_can_end_before_the_first_retransmission(sack):
 
 def test_a_closed_connection_with_a_zero_window_times_out():
     host, peer, conn = established()
-    peer.inject("A", 1, 1, wnd=0)
+    peer.inject("A", seq=1, ack=1, wnd=0)
     conn.send(b"x", host.now)
     conn.close(host.now)
+
+    # The peer keeps answering for up to 300 s, but never opens its window for our last byte.
     for _ in range(30):
         host.advance(10 * SECOND)
-        peer.inject("A", 1, 1, wnd=0)
+        peer.inject("A", seq=1, ack=1, wnd=0)
         if conn.state is State.CLOSED:
             break
     assert conn.state is State.CLOSED
+
+    # No timer is left behind.
     host.advance(SECOND)
     assert host.tcp.next_timeout() is None
 
@@ -948,8 +1011,8 @@ def test_connections_send_in_round_robin_order():
     for i in range(4):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S", options=packets.mss(1_000))
-        peer.one()
-        peer.inject("A", 1, 1)
+        peer.one()  # the SYN-ACK
+        peer.inject("A", seq=1, ack=1)
         conns.append(listener.accept())
 
     # Each has 60 packets to send, so any one could use up the budget of 32.
@@ -976,21 +1039,26 @@ def test_writable_is_reported_once():
     host, peer, conn = connected()
     conn.send(bytes(2_000), host.now)
     peer.got()
+
+    # Two ACKs each free half of the send queue, but one request gives only one event.
     conn.want_writable = True
-    peer.inject("A", 1, 1_001)
+    peer.inject("A", seq=1, ack=1_001)
     assert [type(e).__name__ for e in host.take_events()] == ["Writable"]
-    peer.inject("A", 1, 2_001)
+    peer.inject("A", seq=1, ack=2_001)
     assert host.take_events() == []
     assert conn.send_queue_bytes == 0
 
 
 def fill_window(peer, conn, right_edge):
-    """Send until the window stays closed. Return the next sequence number, and the window's right edge."""
+    """Let `peer` send until our receive window, which now ends at `right_edge`, stays closed.
+
+    Return the peer's next sequence number, and the window's final right edge.
+    """
     rounding = 31  # with our window scale of 5, windows are multiples of 32
     seq = 1
-    while right_edge - seq > rounding and seq < 2 << 20:
+    while right_edge - seq > rounding and seq < 2 << 20:  # stop at 2 MiB if it never closes
         size = min(20_000, right_edge - seq)
-        peer.inject("A", seq, 1, bytes(size))
+        peer.inject("A", seq=seq, ack=1, payload=bytes(size))
         seq += size
 
         for ack in peer.got():
@@ -1006,12 +1074,12 @@ def test_windows_shrink_once_half_of_the_buffer_limit_is_used():
 
     # Eight peers in turn send all that they may, and nobody reads.
     conns = []
-    edges = []
+    edges = []  # where each window finally ends, which is about the bytes that its peer could send
     for i in range(8):
         peer = Peer(host, local=Endpoint(THEIRS.ip, 3_000 + i))
         peer.inject("S", options=packets.mss(1_000) + packets.NOP + packets.wscale(7))
         edge = 1 + peer.got()[-1].wnd
-        peer.inject("A", 1, 1)
+        peer.inject("A", seq=1, ack=1)
         conn = listener.accept()
         conns.append(conn)
         next_seq, edge = fill_window(peer, conn, edge)
@@ -1026,5 +1094,5 @@ def test_windows_shrink_once_half_of_the_buffer_limit_is_used():
     for conn in conns:
         read_all(conn)
     host.take()
-    peer.inject("A", next_seq, 1, bytes(2_000))
+    peer.inject("A", seq=next_seq, ack=1, payload=bytes(2_000))
     assert peer.got()[-1].wnd << conns[-1].rcv.wscale > 1_000_000

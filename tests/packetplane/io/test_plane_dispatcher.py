@@ -51,13 +51,15 @@ def test_a_single_frame_is_checked_delivered_and_settled(rig: Rig) -> None:
 
 async def test_denied_packets_get_errors_at_a_limited_rate_and_reach_no_service(rig: Rig) -> None:
     def denied(dst: IPv4Address) -> bytes:
-        """Return a frame with an empty UDP datagram to `dst`, which BPF has stamped as denied."""
+        """Return a frame with an empty UDP datagram to `dst`, which BPF has marked as denied."""
+        # The sender is the Pod on interface 5. An IP header has its checksum at byte 10, addresses from 12.
         unsummed = PACKET[:12] + rig.paths[5].nic.ip.packed + dst.packed
         ip_header = unsummed[:10] + checksum(unsummed).to_bytes(2) + unsummed[12:]
-        udp_header = pack("!HHH2x", 4000, 53, 8)
+        udp_header = pack("!HHH2x", 4000, 53, 8)  # ports and length
         ethernet = Stamp(STAMP_TAG, ONE.subnet_id, REJECT_TAG, 5).pack() + b"\x08\x00"
         return vnet.PLAIN + ethernet + ip_header + udp_header
 
+    # VPC 1 gets a real stack, whose replies are collected.
     sent = []
     stacks = Stacks(asyncio.get_running_loop(), Link, sent.extend, lambda *_: None, answers_everywhere=True)
     rig.stacks[1] = stack = stacks.get(1)
@@ -68,7 +70,7 @@ async def test_denied_packets_get_errors_at_a_limited_rate_and_reach_no_service(
     feed(rig.dispatcher, denied(own))
     assert not stack.stack.counters.values["ip.received"]
 
-    # Others get ICMP errors: a burst of 50, and then 100 a second.
+    # Denied packets to other addresses get ICMP errors: a burst of 50, and then 100 a second.
     began = time.monotonic()
     feed(rig.dispatcher, *[denied(IPv4Address("192.0.2.1"))] * 200, budget=200)
     assert 50 <= len(sent) <= 51 + 100 * (time.monotonic() - began)
@@ -147,7 +149,7 @@ def test_an_exception_in_one_stack_does_not_affect_others(rig: Rig, caplog: pyte
 
 
 def test_frames_read_before_an_error_are_delivered(rig: Rig) -> None:
-    frames = [frame(ONE, 5)]
+    frames = [frame(ONE, 5)]  # from VPC 1; the read after it fails as on a removed TAP (EBADFD)
 
     def read() -> bytes:
         if frames:
@@ -164,7 +166,10 @@ def test_frames_read_before_an_error_are_delivered(rig: Rig) -> None:
 def test_a_quick_batch_continues_with_a_new_budget(
     monkeypatch: pytest.MonkeyPatch, us_a_frame: int, taken: int
 ) -> None:
-    """Each budget of 3 frames that ends within 200 µs earns another, up to four in all."""
+    """A batch that uses up its budget of 3 frames within its first 200 µs gets another, up to four in all.
+
+    At 34 µs a frame, the second budget ends at 204 µs. At 67 µs, the first ends at 201 µs.
+    """
     rig = Rig(quick_us=200)
     now = 0
 
@@ -175,7 +180,7 @@ def test_a_quick_batch_continues_with_a_new_budget(
 
     monkeypatch.setattr("juneau.packetplane.io.dispatcher.monotonic_us", lambda: now)
     assert rig.dispatcher.read_batch(read, 3) == taken
-    assert rig.stacks[1].settled == 1
+    assert rig.stacks[1].settled == 1  # the stack saw it as one batch
 
 
 def test_a_gso_packet_counts_as_four_frames(rig: Rig) -> None:
@@ -197,7 +202,7 @@ def test_a_udp_gso_packet_counts_as_its_datagrams(rig: Rig) -> None:
 
 @pytest.mark.interpreted
 def test_a_batch_ends_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    rig = Rig(turn_us=1_000)
+    rig = Rig(turn_us=1_000)  # the time limit of a batch; each read below takes 50 µs
     now = 0
 
     def read() -> bytes:
@@ -223,7 +228,7 @@ def test_any_packet_with_a_valid_stamp_is_delivered_or_counted(
     packet: bytes, flags: int, kind: int, size: int
 ) -> None:
     rig = Rig()
-    head = pack("=BBHHHH", flags, kind, 0, size, 0, 0)
+    head = pack("=BBHHHH", flags, kind, 0, size, 0, 0)  # a vnet header with any flags, GSO type and GSO size
     feed(rig.dispatcher, frame(ONE, 5, head=head, packet=packet))
     assert bool(rig.stacks[1].got) != bool(rig.counters)
     assert not rig.counters.keys() - {"rx.gso_kind"}
