@@ -106,8 +106,7 @@ def main() -> None:
         atexit.register(gc.freeze)  # skips the collections at exit: a quarter of a short command's time
     command = "".join(sys.argv[1:2])
     try:
-        if command in fast_start.COMMANDS:
-            fast_start.configure()
+        fast_start.configure(command)
         only(command)(prog_name="juneau")
     except ModuleNotFoundError as missing:
         explain(missing, extra_of(command))

@@ -55,10 +55,10 @@ def apply(files: Files, lab: Name = "lab", namespace: ManifestNamespace = "") ->
     """
     from juneau.control.api import resources as res
     from juneau.control.api.manifest.exported_object_cleanup import as_written
+    from juneau.control.api.manifest.manifest_order import in_order
     from juneau.control.apply import apply as apply_one
     from juneau.control.store.interface import StoreError, Unavailable
     from juneau.lab.kube.built_in_kind_validation import limits
-    from juneau.lab.manifest_validation import in_order
 
     found = read_manifests(files, namespace)
 

@@ -16,6 +16,7 @@ from juneau.base.asyncio_helpers import in_thread, until
 from juneau.control.api import resources as res
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest
+from juneau.control.api.manifest.manifest_order import in_order
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
@@ -31,7 +32,6 @@ from juneau.lab.kube.pod_service_emulation import (
 )
 from juneau.lab.kube.workload_controllers import WorkloadController
 from juneau.lab.kubelet.runtime import PodRuntime
-from juneau.lab.manifest_validation import in_order
 from juneau.lab.network import node_host_network
 from juneau.lab.network.slirp_egress import NoUplinkAdmission
 from juneau.lab.settings import LabSettings

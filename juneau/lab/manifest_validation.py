@@ -12,6 +12,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import targets
 from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
+from juneau.control.api.manifest.manifest_order import in_order
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.bootstrap import resources
@@ -46,23 +47,6 @@ def installation(
         link_local=link_local or {},
         missing_service_hint="load a service from its file with --service FILE.py:NAME",
     )
-
-
-def in_order(manifests: Sequence[Manifest]) -> list[Manifest]:
-    """Return the manifests in creation order.
-
-    Services with a fixed ClusterIP precede the other Services, so that none of those is allocated that
-    address.
-    """
-
-    def place(manifest: Manifest) -> tuple[int, bool]:
-        found = manifest.resource
-        is_free = (
-            isinstance(found, res.Service) and not exported_object_cleanup.as_written(found).has_cluster_ip
-        )
-        return res.creation_order(found), is_free
-
-    return sorted(manifests, key=place)
 
 
 def check(manifests: Sequence[Manifest], found: Installation, *, in_lab: bool = True) -> list[Problem]:

@@ -54,3 +54,19 @@ def test_a_command_that_runs_code_of_users_keeps_its_trust_store(command):
     state = state_after(command)
     assert state["certificates"] == "/own.pem"
     assert "Subnet" in state["built"]
+
+
+def test_a_node_imports_only_the_client_that_it_uses():
+    program = """
+import sys
+from juneau.cli import fast_start
+
+fast_start.configure("node")
+import juneau.control.store.cluster_connection
+assert not {"requests", "urllib3", "kubernetes.client"} & sys.modules.keys()
+
+import kubernetes
+assert kubernetes.aio.watch.Watch
+assert kubernetes.__version__ == kubernetes.aio.__version__
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
