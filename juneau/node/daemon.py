@@ -94,31 +94,35 @@ class Daemon:
         self._plane = plane
         self._control: ControlSocket | None = None
         self._cni: CniService | None = None
-        self._reconciling: asyncio.Task[None] | None = None
-        self._guarding: asyncio.Task[None] | None = None
-        self._sweeping: asyncio.Task[None] | None = None
-        self._flow_log: asyncio.Task[None] | None = None
-        self._holding: asyncio.Task[None] | None = None
+        self._reconciler_task: asyncio.Task[None] | None = None
+        self._ingress_guard_task: asyncio.Task[None] | None = None
+        self._conntrack_task: asyncio.Task[None] | None = None
+        self._flow_log_task: asyncio.Task[None] | None = None
+        self._egress_task: asyncio.Task[None] | None = None
 
     async def prefetch(self) -> None:
         """Read the cluster's objects before `start`, while another daemon still has the node."""
-        listed = self._watch().wait_listed()
-        assert self._reconciling is not None
-        await first_of(listed, asyncio.shield(self._reconciling))
+        listed = self._ensure_reconciler().wait_listed()
+        assert self._reconciler_task is not None
+        await first_of(listed, asyncio.shield(self._reconciler_task))
 
-    def _watch(self) -> NodeReconciler:
-        if self._reconciling is None:
+    def _ensure_reconciler(self) -> NodeReconciler:
+        """Return the reconciler, and start it at the first call. It only caches the cluster's objects until
+        `start` gives it the node.
+        """
+        if self._reconciler_task is None:
             settings = self._settings
             self._reconciler = NodeReconciler(
                 self._store,
-                None,
+                None,  # no node yet
                 settings.name,
                 settings.service_cidr,
+                # With a tunnel to other nodes, watch only the VPCs that this node's Pods can reach.
                 only_used=bool(settings.plane.tunnel_name),
                 domain=settings.domain,
                 tenancy=settings.tenancy,
             )
-            self._reconciling = asyncio.create_task(
+            self._reconciler_task = asyncio.create_task(
                 self._reconciler.run(), name="reconcile the store's objects"
             )
         return self._reconciler
@@ -143,29 +147,32 @@ class Daemon:
         assert self._plane is not None
 
         settings = self._settings
-        host = await in_thread(partial(self._connect_host, self._plane))
-        self.node = Node(self._plane, self._services, host=host, host_netns=settings.host_netns)
+        link_to_host = await in_thread(partial(self._connect_host, self._plane))
+        self.node = Node(self._plane, self._services, host=link_to_host, host_netns=settings.host_netns)
         self._plane = None  # the node closes it
 
+        # These background tasks run until `close`.
         guard = ingress_guard.IngressGuard(self.node, settings.name)
         await guard.check()
-        self._guarding = asyncio.create_task(guard.run(), name="guard the interfaces")
+        self._ingress_guard_task = asyncio.create_task(guard.run(), name="guard the interfaces")
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
-        self._sweeping = asyncio.create_task(quota.run(), name="sweep the conntrack table")
-        self._flow_log = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
-        self._holding = asyncio.create_task(EgressHolder(self.node).run(), name="observe egress addresses")
+        self._conntrack_task = asyncio.create_task(quota.run(), name="sweep the conntrack table")
+        self._flow_log_task = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
+        self._egress_task = asyncio.create_task(
+            EgressHolder(self.node).run(), name="observe egress addresses"
+        )
 
-        workers = settings.workers or WorkerSettings(settings.control.parent)
+        worker_settings = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(
             self._packages,
-            workers,
+            worker_settings,
             earlier=earlier,
             is_takeover=is_takeover,
             cluster_ips=settings.service_cidr,
         )
 
         # From here on, the store's objects reach the maps and the workers.
-        reconciler = self._watch()
+        reconciler = self._ensure_reconciler()
         reconciler.attach(self.node)
         await self._start_control_socket(reconciler)
 
@@ -178,6 +185,9 @@ class Daemon:
         log.info("node %s runs", settings.name)
 
     async def _start_control_socket(self, reconciler: NodeReconciler) -> None:
+        """Serve status and health checks on the control socket, and metrics over TCP if that is
+        configured.
+        """
         settings = self._settings
         self._control = ControlSocket(self.node, progress=self.progress, applied=reconciler.applied)
         if settings.cni is not None:
@@ -209,8 +219,8 @@ class Daemon:
         the current failures to write the host's rules and routes, or "". Raises the error that stopped the
         reconciler.
         """
-        if self._reconciling is not None and self._reconciling.done():
-            self._reconciling.result()
+        if self._reconciler_task is not None and self._reconciler_task.done():
+            self._reconciler_task.result()  # raises the task's error
 
         progress = self._reconciler.progress()
         parts = self.node, self.node.workers, self.node.feature(NodePorts)
@@ -236,7 +246,13 @@ class Daemon:
         """Wait until a background task, such as the reconciler, fails. That is a defect: raise its error."""
         tasks = [
             task
-            for task in (self._reconciling, self._guarding, self._sweeping, self._flow_log, self._holding)
+            for task in (
+                self._reconciler_task,
+                self._ingress_guard_task,
+                self._conntrack_task,
+                self._flow_log_task,
+                self._egress_task,
+            )
             if task
         ]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -251,7 +267,14 @@ class Daemon:
         if self._cni is not None:
             await attempt("stop the CNI server", self._cni.stop())
         for task in filter(
-            None, (self._reconciling, self._guarding, self._sweeping, self._flow_log, self._holding)
+            None,
+            (
+                self._reconciler_task,
+                self._ingress_guard_task,
+                self._conntrack_task,
+                self._flow_log_task,
+                self._egress_task,
+            ),
         ):
             task.cancel()
             await asyncio.wait([task])
@@ -281,8 +304,10 @@ class Daemon:
         return host_link.connect(host_link.ifname(settings.tap_name), self._settings.host_netns, settings.mtu)
 
     def _open_plane(self) -> None:
-        is_separate = self._settings.workers is not None and self._settings.workers.built_in is not None
-        if is_separate:
+        services_run_elsewhere = (
+            self._settings.workers is not None and self._settings.workers.built_in is not None
+        )
+        if services_run_elsewhere:
             self._plane = PacketPlane.open_without_tap(self._settings.plane)
         else:
             self._plane = PacketPlane.open(self._settings.plane)

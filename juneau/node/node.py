@@ -70,15 +70,15 @@ class Node:
         self.has_synced = False
         """Whether the first `sync` has completed."""
 
-        # A cluster's daemon has no `services` of its own (decision 0105), but its registry still records the
-        # addresses of all processes.
+        # In a cluster, all services run in other processes, and `services` is empty (decision 0105). The
+        # registry here still records the addresses of all of them.
         self._loop = asyncio.get_running_loop()
         self.stacks = Stacks(
             self._loop,
             lambda: plane.link,
             plane.send,
             lambda vpc_id, ip: plane.path_to(vpc_id, IPv4Address(ip)),
-            # BPF also sends them the packets for which an endpoint or a Service has no backend
+            # The stacks also reject the packets for which BPF finds no backend of an endpoint or Service.
             answers_everywhere=True,
         )
         dns_cache = plane.dns_cache if plane.settings.kernel_dns_cache else None
@@ -96,13 +96,13 @@ class Node:
         self._syncing = asyncio.Lock()
         in_host_netns = partial(_in_host_netns, host_netns) if host else None
         self._writer = MapWriter(plane, self.registry, in_host_netns, self._lock.hand_over)
-        self._catching_up: dict[str, asyncio.Task[None]] = {}
+        self._deferred_write_tasks: dict[str, asyncio.Task[None]] = {}
         """The task that writes each tenant's backlog of BPF map entries, by tenant (see
         `change_impact.tenant`).
         """
         self.events = self._writer.events
         self.features: Sequence[Feature[Any]] = self._writer.features
-        self._uses = change_impact.UsedVpcs(self.view)
+        self._used_vpcs = change_impact.UsedVpcs(self.view)
 
         self._host_network = HostNetwork(plane, host, host_netns)
         self._host_namespaces = {host_netns} if host else set()
@@ -121,20 +121,22 @@ class Node:
     @property
     def is_idle(self) -> bool:
         """Whether no tenant has a backlog of map entries that other tenants' changes have deferred."""
-        return not self._catching_up
+        return not self._deferred_write_tasks
 
     # The cluster
 
     @uninterrupted
     async def sync(self, view: ClusterView, nics: Sequence[Nic]) -> None:
-        """Reconcile kernel and services with `view`; `nics` are the interfaces of this node's Pods.
+        """Do a full resync: make the BPF maps, the host network and the services match `view`, the model of
+        the cluster. `nics` are the interfaces of this node's Pods.
 
         The node keeps `view` and changes it from now on.
         """
+        # Other changes may borrow `_lock` between the steps, so a second lock keeps resyncs apart.
         async with self._syncing, self._lock:
-            is_repair = self.has_synced and view is self.view
+            is_periodic_resync = self.has_synced and view is self.view
             self.view = view
-            self._uses = change_impact.UsedVpcs(view)
+            self._used_vpcs = change_impact.UsedVpcs(view)
             for nic in list(view.all(Nic).values()):
                 view.remove(nic)
             for nic in nics:
@@ -145,20 +147,21 @@ class Node:
             host_nic = self._host_network.nic(view)
             await self._writer.resync(view, [*nics, host_nic] if host_nic else nics, errors)
             for nic in nics:
-                self.identities.copy_to_path(nic.ifindex)
-            self._start_backlogs()
+                self.identities.copy_to_path(nic.ifindex)  # tells services which Pod is behind it
+            self._start_deferred_writes()
 
             with postponed(PlaneError, errors):
                 await self._host_network.update(view, is_resync=True)
             with postponed(PlaneError, errors):
                 await self._host_network.set_probed(list(view.all(Nic).values()))
 
-            if is_repair:
+            if is_periodic_resync:
                 # In steps, so that a new Pod does not wait for all Subnets.
                 await self._update_services(self.host.subnets)
             else:
                 await self.host.update(view)
             self.stacks.keep(self.view.vpc_by_id.keys())
+            # A problem with the firewall keeps this daemon from replacing a running one.
             await self.workers.sync(self.problems.get(FIREWALL, ""))
 
             self.has_synced = True
@@ -180,9 +183,10 @@ class Node:
                 self._notify_services(versions)
 
             try:
-                await self._program(versions, is_new=has_changed)
+                await self._apply_change(versions, is_new=has_changed)
             finally:
-                # Workers get the change even if a map is full, but not if a later one has overtaken it.
+                # Worker processes keep a copy of the objects of type `Item`. They get the change even if a
+                # map is full, but not if a later change of the object has overtaken it.
                 if isinstance(item, Item) and isinstance(old, Item | None) and self._is_current(item):
                     self.workers.put(item, old)
 
@@ -193,9 +197,9 @@ class Node:
             old = self.view.remove(item)
             if old is not None:
                 self._notify_services([old])
-                if isinstance(old, Item):
+                if isinstance(old, Item):  # the kinds of which worker processes keep a copy
                     self.workers.remove(old)
-                await self._program([old])
+                await self._apply_change([old])
 
     def set_namespaces(self, names: frozenset[str]) -> None:
         if names != self.view.namespaces:
@@ -218,18 +222,18 @@ class Node:
     async def attach(self, nic: Nic) -> None:
         """Connect a Pod's interface; `put` or `sync` must have added its Subnet. Raises PlaneError.
 
-        The features write their entries for it first, so that its first packet finds them.
+        Its BPF map entries are written first, so that its first packet finds them.
         """
         async with self._lock:
             old = self.view.put(nic)
             versions = [nic] if old is None or old == nic else [old, nic]
-            await self._program(versions)
+            await self._apply_change(versions)
 
-            # `_program` may hand the lock over, so the Pod may have been detached meanwhile.
+            # `_apply_change` may release the lock between its steps, so the Pod may be detached by now.
             if self._is_current(nic):
                 await asyncio.to_thread(self.plane.put_nic, nic)
                 self.identities.copy_to_path(nic.ifindex)
-                await self._host_network.probe(nic)
+                await self._host_network.probe(nic)  # routes the kubelet's health probes to the Pod
 
     @uninterrupted
     async def detach(self, ifindex: int) -> None:
@@ -240,7 +244,7 @@ class Node:
             nic = self.view[_NIC_BY_IFINDEX].get(ifindex)
             if nic:
                 self.view.remove(nic)
-                await self._program([nic])
+                await self._apply_change([nic])
 
     @uninterrupted
     async def reserve(self, pod: str, targets: Collection[Target]) -> None:
@@ -257,12 +261,12 @@ class Node:
         The result includes what `sync` has restored since the last call. The call is cheap if nothing is
         missing. It raises PlaneError only after it has restored all that it can.
         """
-        if not self.problems and not await self._missing():
+        if not self.problems and not await self._needed_repairs():
             return self._host_network.take_restored()
 
         async with self._lock:
-            had_problems = bool(self.problems)
-            repairs = await self._missing()  # the unlocked check may have raced with our own write
+            had_problems = bool(self.problems)  # earlier writes have failed, and need a retry
+            repairs = await self._needed_repairs()  # the unlocked check may have raced with our own write
 
             errors: list[PlaneError] = []
             for repair in repairs:
@@ -275,7 +279,7 @@ class Node:
                 raise errors[0]
             return [*self._host_network.take_restored(), *(repair.what for repair in repairs)]
 
-    async def _missing(self) -> list[Repair]:
+    async def _needed_repairs(self) -> list[Repair]:
         """Return a repair for each of our rules, routes and tables that the kernel lacks."""
         repairs = await self._missing_routes_and_rules()
         for feature in self.features:
@@ -283,20 +287,25 @@ class Node:
         return repairs
 
     async def _missing_routes_and_rules(self) -> list[Repair]:
-        # Reading them is expensive, so it waits until there is a reason.
-        rules = self.workers.rules
-        namespaces = self._host_namespaces if rules is None else {*self._host_namespaces, self.workers.netns}
+        """Return a repair for each missing route or firewall rule, of the host or of the worker processes.
+
+        Reading them from the kernel is expensive, so return [] unless a write has failed or a check is due.
+        """
+        worker_rules = self.workers.rules
+        namespaces = (
+            self._host_namespaces if worker_rules is None else {*self._host_namespaces, self.workers.netns}
+        )
         now = self._loop.time()
         has_failed_writes = bool(self.problems or self.workers.problems)
         if not has_failed_writes and not self._drift.is_check_due(namespaces, now):
             return []
 
         repairs = await self._host_network.missing()
-        if rules is not None:
+        if worker_rules is not None:
             with host_link.failing("check the rules for workers"):
                 are_intact = not self.workers.problems and await asyncio.to_thread(self.workers.has_rules)
             if not are_intact:
-                what = f"rules of the nftables table {rules.table}"
+                what = f"rules of the nftables table {worker_rules.table}"
                 repairs.insert(0, Repair(what, self.workers.write_rules))
 
         if not repairs:
@@ -315,18 +324,23 @@ class Node:
         if vpcs:
             self.host.view_changed(vpcs)
 
-    async def _program(self, versions: Sequence[Named], *, is_new: bool = True) -> None:
-        """Apply a change to the BPF maps, the bindings of services and the host network. `versions` has the
-        object before and after the change, where those exist. `is_new` is False if the object has not
-        changed, as in a retry. Raises PlaneError.
+    async def _apply_change(self, versions: Sequence[Named], *, is_new: bool = True) -> None:
+        """Apply the change of one object to the BPF maps, the services' listeners and the host network.
+
+        `versions` has the object before and after the change, where those exist. `is_new` is False if the
+        object has not changed, as in a retry. Raises PlaneError.
         """
         errors: list[PlaneError] = []  # raised at the end, after the steps that can still be done
 
-        # Services are bound after the new entries are written, and unbound before the old ones are erased.
-        uses = self._uses.update(versions)
-        obsolete = await self._writer.write(self.view, versions, uses, errors, is_new=is_new)
-        self._start_backlogs()
-        await self._update_services(change_impact.subnets(self.view, versions, uses))
+        # The node has map entries only for the VPCs that its Pods can reach. Find those that enter or leave
+        # that set.
+        toggled_vpcs = self._used_vpcs.update(versions)
+        obsolete = await self._writer.write(self.view, versions, toggled_vpcs, errors, is_new=is_new)
+        self._start_deferred_writes()  # the affected entries of other tenants follow in the background
+
+        # This starts and stops services in the affected Subnets. A running service needs its map entries, so
+        # it comes after the new ones are written, and before the obsolete ones are erased.
+        await self._update_services(change_impact.subnets(self.view, versions, toggled_vpcs))
         await self._writer.erase(obsolete)
 
         if any(isinstance(item, Vpc) for item in versions):
@@ -339,17 +353,23 @@ class Node:
             raise errors[0]
 
     async def _update_services(self, subnets: Collection[str]) -> None:
+        """Start and stop the services of these Subnets to match the view. Other changes run
+        between batches.
+        """
         names = sorted(subnets)
         for start in range(0, len(names), change_impact.SUBNETS_AT_ONCE):
             if start:
                 await self._lock.hand_over()
             await self.host.update(self.view, names[start : start + change_impact.SUBNETS_AT_ONCE])
 
-    def _start_backlogs(self) -> None:
-        for tenant in self._writer.backlog.keys() - self._catching_up.keys():
-            self._catching_up[tenant] = asyncio.create_task(self._catch_up(tenant))
+    def _start_deferred_writes(self) -> None:
+        for tenant in self._writer.backlog.keys() - self._deferred_write_tasks.keys():
+            self._deferred_write_tasks[tenant] = asyncio.create_task(self._write_deferred(tenant))
 
-    async def _catch_up(self, tenant: str) -> None:
+    async def _write_deferred(self, tenant: str) -> None:
+        """Write a tenant's backlog: the BPF map entries that a resync or other tenants' changes have left for
+        later. This runs as a background task, until none is left.
+        """
         try:
             while tenant in self._writer.backlog:
                 async with self._lock:
@@ -357,7 +377,7 @@ class Node:
         except Exception:  # the next `sync` repairs it
             log.exception("write the entries of %s", tenant)
         finally:
-            del self._catching_up[tenant]
+            del self._deferred_write_tasks[tenant]
 
     async def status(self) -> dict[str, Any]:
         """Return what `juneau lab status` shows of the node, ready for JSON."""
@@ -398,9 +418,9 @@ class Node:
         `keep_kernel_state` leaves the TAP, maps and filters for the next process. `keep_workers` also leaves
         the processes of services running.
         """
-        for task in self._catching_up.values():
+        for task in self._deferred_write_tasks.values():
             task.cancel()
-        await asyncio.gather(*self._catching_up.values(), return_exceptions=True)
+        await asyncio.gather(*self._deferred_write_tasks.values(), return_exceptions=True)
 
         if keep_kernel_state:
             self.plane.keep_bindings()

@@ -42,9 +42,11 @@ class Stacks:
         *,
         answers_everywhere: bool = False,
     ) -> None:
-        """`link` returns the link parameters for a new stack, and `send` transmits packets. `path_to` gets a
-        VPC id and an IPv4 address as an integer, and returns the path to that address, for connections that a
-        stack opens.
+        """Start with no stacks: each VPC's TCP/IP stack is created at its first use.
+
+        `link` returns the link parameters for a new stack, and `send` transmits packets. `path_to` gets a VPC
+        id and an IPv4 address as an integer, and returns the handle for sending to that address, for
+        connections that a stack opens.
 
         With `answers_everywhere`, the stacks reject (RST or ICMP) packets to addresses that no service has.
         """
@@ -90,6 +92,7 @@ class Stacks:
         self._closed_connections.stop()
 
     def _new(self, vpc_id: int) -> AsyncStack:
+        """Create the TCP/IP stack of a VPC, with its asyncio wrapper."""
         stack = Stack(
             link=self._link(),
             limits=_LIMITS,
@@ -106,6 +109,6 @@ class Stacks:
             route=lambda ip: self._path_to(vpc_id, ip),
             on_closed=self._closed_connections.add,
         )
-        # All stacks of this process compete for one event loop.
+        # All stacks of this process compete for one event loop, so their schedulers share this state.
         async_stack.scheduler.contention = self._contention
         return async_stack

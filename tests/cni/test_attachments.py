@@ -35,7 +35,7 @@ HERE = "here"
 class Interfaces:
     def __init__(self) -> None:
         self.names: set[str] = set()
-        self.removes = False
+        self.is_removing = False
         """Whether a thread is removing interfaces. It takes until `may_remove` is set."""
         self.may_remove = Event()
         self.may_remove.set()
@@ -44,10 +44,10 @@ class Interfaces:
         self.names.add(link.host_ifname)
 
     def remove(self, names: Iterable[str]) -> None:
-        self.removes = True
+        self.is_removing = True
         assert self.may_remove.wait(60)
         self.names.difference_update(names)
-        self.removes = False
+        self.is_removing = False
 
     def index(self, name: str) -> int:
         if name not in self.names:
@@ -87,6 +87,9 @@ class AttachmentHarness:
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[AttachmentHarness]:
+    """Run a node with fake veths, and the controllers. Pod "a" exists in Subnet "blue", but is
+    not connected.
+    """
     interfaces = Interfaces()
     monkeypatch.setattr(veth, "make", interfaces.make)
     monkeypatch.setattr(veth, "remove", interfaces.remove)
@@ -110,17 +113,18 @@ async def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
 
 
 async def test_a_pod_starts_while_leftovers_are_removed(world: AttachmentHarness):
-    # `repair` finds a veth without a record, and is held while it removes that.
+    """The garbage collection of veths must not take a Pod that starts meanwhile for a leftover."""
+    # `repair` finds a veth with juneau's prefix "jc" that belongs to no container, and blocks in its removal.
     world.interfaces.names.add("jclost")
     world.interfaces.may_remove.clear()
     repairing = asyncio.create_task(world.attachments.repair())
-    await until(lambda: world.interfaces.removes)
+    await until(lambda: world.interfaces.is_removing)
 
     await world.start("a")
     world.interfaces.may_remove.set()
     await repairing
 
-    assert len(world.interfaces.names) == 1
+    assert len(world.interfaces.names) == 1  # only the Pod's veth is left
     assert world.connected == ["a"]
 
 
@@ -130,7 +134,7 @@ async def test_a_pod_stays_connected_if_a_list_lacks_its_interface(
     await world.start("a")
 
     # Before Linux 6.9, a dump of all interfaces may miss one.
-    monkeypatch.setattr(socket, "if_nameindex", list)
+    monkeypatch.setattr(socket, "if_nameindex", list)  # returns []
     await world.attachments.repair()
     assert len(world.interfaces.names) == 1
     assert world.connected == ["a"]
@@ -146,7 +150,10 @@ def is_refused(interface: res.NetworkInterface) -> bool:
 
 
 async def test_a_pod_of_another_network_can_start_again_in_its_subnet(world: AttachmentHarness):
-    """For example after a reboot of the node."""
+    """A Pod that once started without juneau's CNI plugin is connected at its next start, as
+    after a reboot.
+    """
+    # The Pod reports an address of the cluster's own network, so its NetworkInterface is marked not Ready.
     stored_pod = await world.store.get(res.Pod, "a", "default")
     elsewhere = stored_pod.model_copy(update={"status": res.PodStatus(pod_ip="10.244.0.9")})
     await world.store.update_status(elsewhere)
@@ -163,5 +170,5 @@ async def test_the_log_names_the_cause_if_a_disconnect_times_out(world, monkeypa
 
     await world.start("a")
     monkeypatch.setattr(world.store, "delete", time_out)
-    await world.attachments.delete("a1")
+    await world.attachments.delete("a1")  # the container id of Pod "a"
     assert "disconnect Pod default/a: the API server does not answer" in caplog.messages

@@ -95,13 +95,17 @@ class PoolController(Controller[AllocationPool]):
         super().__init__(*args)
         self._records: dict[str, _Record] = {}
         """A cache by the Subnet's name, because computing a record takes a pass over the Subnet's Pods."""
-        self._budget = BroadcastBudget(lambda: self.objects.count(Node), lambda key: self.enqueue(key))
+        self._write_budget = BroadcastBudget(lambda: self.objects.count(Node), lambda key: self.enqueue(key))
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the pools to reconcile after a change of an object, and drop cached state that it
+        outdates.
+        """
         if isinstance(changed, AllocationLease):
             yield Key("AllocationPool", changed.spec.pool_ref.name)
         elif isinstance(changed, AllocationPool) and self.objects.at(changed.key) is None:
-            self._budget.release(changed.key)
+            # A deleted pool no longer waits for its turn to write.
+            self._write_budget.release(changed.key)
         elif isinstance(changed, Vpc):
             yield Key("AllocationPool", generated_names.endpoint_pool(changed.name))
         elif isinstance(changed, Subnet):
@@ -109,70 +113,75 @@ class PoolController(Controller[AllocationPool]):
                 self._records.pop(changed.name, None)
             yield Key("AllocationPool", generated_names.subnet_pool(changed.name))
         else:
-            yield from self._after_holder(changed)
+            yield from self._invalidate_record(changed)
 
     def _is_replaced(self, subnet: Subnet) -> bool:
         """Return whether the Subnet is gone, even if a new one has its name."""
         current = self.objects.at(subnet.key)
         return current is None or current.metadata.uid != subnet.metadata.uid
 
-    def _after_holder(self, changed: Resource) -> Iterator[Key]:
-        """Yield the key of a Subnet's pool if `changed` outdates that Subnet's record of lasting
-        addresses.
+    def _invalidate_record(self, changed: Resource) -> Iterator[Key]:
+        """If `changed` outdates the addresses that a Subnet's annotation records for a restore from a backup,
+        drop the cached text of that annotation, and yield the Subnet's pool to be reconciled.
         """
-        # Only the interface of a StatefulSet's Pod and the claim of a virtual service have such an address.
-        lasting = recorded_addresses.lasting(changed)
-        if not lasting:
+        # Only the addresses of StatefulSet Pods' interfaces and of virtual services' claims are recorded.
+        entry = recorded_addresses.lasting(changed)
+        if not entry:
             return
-        name, holder, address = lasting
-        subnet = self.objects.get(Subnet, name)
+        subnet_name, holder, address = entry
+        subnet = self.objects.get(Subnet, subnet_name)
         if subnet is None:
             return
 
-        is_gone = self.objects.at(changed.key) is None  # then another may take its place in a full record
+        # The annotation has a size limit, so a deletion may make room for an address that was left out.
+        is_gone = self.objects.at(changed.key) is None
         if is_gone or recorded_addresses.record_of(subnet).by_holder.get(holder) != address:
-            self._records.pop(name, None)
-            yield Key("AllocationPool", generated_names.subnet_pool(name))
+            self._records.pop(subnet_name, None)
+            yield Key("AllocationPool", generated_names.subnet_pool(subnet_name))
 
     async def reconcile(self, pool: AllocationPool) -> None:
-        """Report the pool's usage in its own status and its owner's, and record a Subnet's lasting
-        addresses.
+        """Write how many of the pool's values are in use into its status, and into that of its Subnet or Vpc.
+
+        Also update the Subnet's annotation from which StatefulSet Pods and virtual services get their
+        addresses back after a restore from a backup.
         """
         used = self.objects.count_referring(AllocationLease, pool)
         capacity = PoolValues(pool.spec).capacity
         if used < capacity:
             conditions = [ready(True, "ReconcileSucceeded")]
         else:
-            conditions = [ready(False, "Exhausted", _exhausted(pool))]
+            conditions = [ready(False, "Exhausted", _exhausted_message(pool))]
 
-        # The record is an annotation of limited size, from which a restore takes the addresses.
+        # The annotation has a size limit, so some addresses may not fit.
         subnet = recorded_addresses.subnet_of(self.objects, pool)
-        record, left_out = self._record_for(subnet) if subnet else ("", 0)
-        if left_out:
-            problem = f"{left_out} addresses of StatefulSet Pods would not survive a restore"
+        annotation, unrecorded_count = self._record_for(subnet) if subnet else ("", 0)
+        if unrecorded_count:
+            problem = f"{unrecorded_count} addresses of StatefulSet Pods would not survive a restore"
             conditions.append(
                 condition(WITHIN_LIMITS, False, "TooManyToRecord", f"{problem}: use several Subnets")
             )
         await self.report(pool, *conditions, capacity=capacity, allocated=used)
 
-        # Nodes do not watch pools, but each of them receives the following writes.
-        owner = self._owner_with_usage(pool, AddressUsage(used=used, free=max(capacity - used, 0)))
-        if self._must_wait(pool, owner, record):
-            return
-        if owner is not None:
+        # Every node watches Subnets and Vpcs, so writes to them are rate-limited: pools take turns.
+        updated_owner = self._owner_with_usage(pool, AddressUsage(used=used, free=max(capacity - used, 0)))
+        if self._is_rate_limited(pool, updated_owner, annotation):
+            return  # the pool is queued again when it has its turn
+        if updated_owner is not None:
             with suppress(NotFound):
-                self.learn(await self.store.apply_status(owner, field_manager(type(owner))))
+                self.learn(await self.store.apply_status(updated_owner, field_manager(type(updated_owner))))
         if subnet is not None:
-            await self.record(subnet.key, record)
-        self._budget.release(pool.key)
+            await self.record(subnet.key, annotation)
+        self._write_budget.release(pool.key)  # ends this pool's turn
 
     def _owner(self, pool: AllocationPool) -> Subnet | Vpc | None:
         objects = self.objects
         return recorded_addresses.subnet_of(objects, pool) or recorded_addresses.vpc_of(objects, pool)
 
     def _owner_with_usage(self, pool: AllocationPool, usage: AddressUsage) -> Subnet | Vpc | None:
-        """Return the pool's Subnet or Vpc with `usage` in its status, or None if there is nothing
-        to write.
+        """Return a copy of the pool's Subnet or Vpc with the address counts `usage` in its status.
+
+        Return None if there is nothing to write: the status is up to date, the owner is gone or has no Ready
+        condition yet, or it is a Vpc that no longer has an endpoint pool.
         """
         owner = self._owner(pool)
         if owner is None or not pool.is_owned_by(owner) or not owner.status.condition("Ready"):
@@ -180,36 +189,47 @@ class PoolController(Controller[AllocationPool]):
         if isinstance(owner, Vpc) and owner.spec.endpoint_pool is None:
             return None
 
-        old = owner.status
-        new = old.with_conditions([address_usage.state(owner, usage)], generation=old.observed_generation)
-        if new.conditions == old.conditions and usage == old.addresses:
+        old_status = owner.status
+        new_status = old_status.with_conditions(
+            [address_usage.state(owner, usage)], generation=old_status.observed_generation
+        )
+        if new_status.conditions == old_status.conditions and usage == old_status.addresses:
             return None
-        return owner.model_copy(update={"status": new.model_copy(update={"addresses": usage})})
+        return owner.model_copy(update={"status": new_status.model_copy(update={"addresses": usage})})
 
-    def _must_wait(self, pool: AllocationPool, changed: Subnet | Vpc | None, record: str) -> bool:
-        """Return whether the new status in `changed` and the annotation `record` must wait for the budget,
-        which then queues the pool again. Only what the start or end of a Pod or VpcEndpoint changes waits.
+    def _is_rate_limited(
+        self, pool: AllocationPool, updated_owner: Subnet | Vpc | None, annotation: str
+    ) -> bool:
+        """Return whether a write to the pool's Subnet or Vpc must wait for the cluster-wide rate limit. If
+        so, the pool is queued again when it has its turn.
+
+        `updated_owner` has the status to write, or is None. `annotation` has the addresses to record for a
+        restore, or is "". Only the frequent changes are limited: those from the start or end of a Pod or
+        VpcEndpoint.
         """
         owner = self._owner(pool)
         if owner is None:
             return False
-        if changed is not None and changed.status.conditions != owner.status.conditions:
-            return False  # for example, it is almost full
+        if updated_owner is not None and updated_owner.status.conditions != owner.status.conditions:
+            return False  # a changed condition, such as an almost full pool, is reported at once
 
-        recorded = owner.metadata.annotation(ALLOCATED)
-        if record and record != recorded:
-            if not recorded_addresses.have_same_services(recorded, record):
+        old_annotation = owner.metadata.annotation(ALLOCATED)
+        if annotation and annotation != old_annotation:
+            if not recorded_addresses.have_same_services(old_annotation, annotation):
                 return False
-            return not self._budget.request(pool.key, is_urgent=True)  # a backup would lack the address
+            # Only Pods' addresses differ. That is urgent, because a backup taken now would lack them.
+            return not self._write_budget.request(pool.key, is_urgent=True)
 
-        if changed is None:
+        if updated_owner is None:
             return False
-        is_urgent = address_usage.differs_much(owner.status.addresses, changed.status.addresses)
-        return not self._budget.request(pool.key, is_urgent=is_urgent)
+        is_urgent = address_usage.differs_much(owner.status.addresses, updated_owner.status.addresses)
+        return not self._write_budget.request(pool.key, is_urgent=is_urgent)
 
     def _record_for(self, subnet: Subnet) -> tuple[str, int]:
+        """Return what the Subnet's annotation of recorded addresses should be, and how many do not fit."""
         annotation = subnet.metadata.annotation(ALLOCATED)
         record = self._records.get(subnet.name)
+        # The cached result is valid before and after we write it, but not after anyone else's write.
         if record is None or annotation not in (record.text, record.replaces):
             record = _Record(*recorded_addresses.updated(self.objects, subnet), replaces=annotation)
             self._records[subnet.name] = record
@@ -233,6 +253,9 @@ class LeaseController(Controller[AllocationLease]):
             yield from caller_ranges.leases_named(self.objects, changed.name)
 
     async def reconcile(self, lease: AllocationLease) -> None:
+        """Report whether the lease of a Vpc's source address range (caller range) is still in use. Delete any
+        other lease if it is left from a backup.
+        """
         if caller_ranges.is_lease(lease):
             is_held = caller_ranges.is_held(self.objects, lease)
             reason = "InUse" if is_held else "VpcDeleted"
@@ -260,18 +283,18 @@ class ClaimController(Controller[AllocationClaim]):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._start: dict[str, tuple[str, int]] = {}
+        self._search_start: dict[str, tuple[str, int]] = {}
         """For each pool by name, a text with its uid and generation, and the position at which the search for
         a free value starts. The position is valid only while that text is current.
         """
         self._waiting = WaitingClaims()
         self._delays: dict[str, ReuseDelay] = {}
         """The addresses whose reuse is delayed, by pool."""
-        self._namespaces: dict[str, str] = {}
+        self._namespace_by_lease: dict[str, str] = {}
         """For each lease whose claim was deleted first, by the lease's uid: the namespace of the object that
         had the value. The reuse delay needs it, and leases do not record it.
         """
-        self._awaited: dict[tuple[str, str], set[Key]] = {}
+        self._held_for_claims: dict[tuple[str, str], set[Key]] = {}
         """The claims that ask for a specific address and wait for the end of its reuse delay, by pool and
         address. Claims that accept any address do not get it.
         """
@@ -288,13 +311,13 @@ class ClaimController(Controller[AllocationClaim]):
         return False
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
-        """Yield the claims to reconcile after a change, and update the state of the search for free
-        values.
+        """Yield the claims to reconcile after a change of an object. If the change frees an address or id,
+        also make that value available to later allocations.
         """
         match changed:
-            # A claim was deleted or replaced, which may let those behind it go on.
+            # A claim was deleted or replaced, so the claims that wait behind it may get a value.
             case AllocationClaim() if changed.is_deleted or self.objects.at(changed.key) is not changed:
-                yield from self._after_claim(changed)
+                yield from self._after_claim_change(changed)
 
             case AllocationPool():
                 yield from self._waiting.all(changed.name)
@@ -309,29 +332,31 @@ class ClaimController(Controller[AllocationClaim]):
                 if self.objects.at(changed.key) is None:  # its value is free now
                     is_delayed = self._delay_reuse(changed)
                     if not is_delayed:
-                        self._restart(pool, changed.spec.value)
+                        self._rewind_search(pool, changed.spec.value)
                     yield from self._next_waiting(pool)
 
             # The claims of a deleted object are abandoned.
             case _ if self._is_gone(changed.key, changed.metadata.uid):
                 owned = self.objects.owned(changed.metadata.uid)
                 yield from (dependent for dependent in owned if isinstance(dependent, AllocationClaim))
-                if changed.kind == "NATGateway":  # it does not own its rollback guards
+                # A NATGateway also has placeholder claims that it does not own. They are found by name.
+                if changed.kind == "NATGateway":
                     yield from (
                         Key("AllocationClaim", name) for name in generated_names.rollback_guards(changed.key)
                     )
 
-    def _after_claim(self, old: AllocationClaim) -> Iterator[Key]:
-        """Yield the waiting claims that may get a value now, because the claim `old` was deleted or its spec
-        has changed. `old` stops waiting then. Yield nothing for other changes.
+    def _after_claim_change(self, old: AllocationClaim) -> Iterator[Key]:
+        """If the claim `old` was deleted or its spec has changed, take it off the waiting lists, and yield
+        the claims that may get a value in its place.
         """
         claim = self.objects.get(AllocationClaim, old.name)
         if claim is None or claim.is_deleted or claim.spec != old.spec:
-            yield from self._stop_awaiting(old)
+            yield from self._release_hold(old)
             yield from self._stop_waiting(old)
         if claim is None:
+            # Its leases are deleted next. Their reuse delay needs the namespace, which only the claim has.
             for lease in self.objects.owned(old.metadata.uid):
-                self._namespaces[lease.metadata.uid] = old.spec.resource_ref.namespace
+                self._namespace_by_lease[lease.metadata.uid] = old.spec.resource_ref.namespace
 
     def _stop_waiting(self, claim: AllocationClaim) -> list[Key]:
         """Remove a claim from those that wait for a value. Return the claims that are next in its pools."""
@@ -353,21 +378,23 @@ class ClaimController(Controller[AllocationClaim]):
         """Yield the claims whose value is no longer in the pool's ranges, and restart the search for free
         values. Do nothing if the pool's uid and generation are the same as at the last check or search.
         """
-        seen, _ = self._start.get(pool.name, ("", 0))
-        if seen != _version(pool):
-            self._start[pool.name] = _version(pool), 0
+        seen_version, _ = self._search_start.get(pool.name, ("", 0))
+        if seen_version != _version(pool):
+            self._search_start[pool.name] = _version(pool), 0
             values = PoolValues(pool.spec)
             for lease in self.objects.referring(AllocationLease, pool):
                 if lease.spec.value not in values:
                     yield Key("AllocationClaim", lease.spec.claim_ref.name)
 
     async def reconcile(self, claim: AllocationClaim) -> None:
-        """Give the claim exactly one lease, and write that lease's value into its status."""
+        """Give the claim exactly one lease, which reserves an address or id, and write that value into the
+        claim's status.
+        """
         if self._is_abandoned(claim):
             await self.disown(claim)
             return
 
-        # A lease that names this claim but has another owner is left from an earlier claim.
+        # Delete the leases that are left from an earlier claim of the same name.
         referring = list(self.objects.referring(AllocationLease, claim))
         leases = [lease for lease in referring if lease.is_owned_by(claim)]
         for lease in referring:
@@ -375,7 +402,7 @@ class ClaimController(Controller[AllocationClaim]):
                 await self.collect(claim, lease)
 
         # Keep the lease that the status shows, or else one that was created just before a crash.
-        earlier = self._earlier(claim)
+        earlier_value = self._earlier_value(claim)
         valid = [lease for lease in leases if self._is_valid(lease, claim)]
         kept = next((lease for lease in valid if lease.spec.value == claim.status.value), None)
         if kept is None and valid:
@@ -387,20 +414,24 @@ class ClaimController(Controller[AllocationClaim]):
         if kept is None:
             kept = await self._allocate(claim)
         else:
-            self._serve(claim)
+            self._leave_waiting_list(claim)
 
+        # `earlier_value` came from the status. If that changes now, decide again with the new status.
         if claim.status.value and (kept is None or kept.spec.value != claim.status.value):
             self.enqueue(claim.key)  # `earlier` is another value after this reconcile
         if kept is not None:
-            states = ready(True, "Allocated"), *_changes(claim, earlier.ip, kept.spec.value.ip)
-            await self.report(claim, *states, phase="Allocated", value=kept.spec.value)
+            conditions = (
+                ready(True, "Allocated"),
+                *_address_change_conditions(claim, earlier_value.ip, kept.spec.value.ip),
+            )
+            await self.report(claim, *conditions, phase="Allocated", value=kept.spec.value)
 
-    def _serve(self, claim: AllocationClaim) -> None:
+    def _leave_waiting_list(self, claim: AllocationClaim) -> None:
         """Note that a claim gets a value, and queue the claims that have waited behind it."""
         for key in self._stop_waiting(claim):
             self.enqueue(key)
 
-    def _earlier(self, claim: AllocationClaim) -> AllocationValue:
+    def _earlier_value(self, claim: AllocationClaim) -> AllocationValue:
         """Return the value in the claim's status, or else the address that an annotation has recorded for its
         object, as for a restore. The result is empty if there is neither, or if the annotation is malformed.
         """
@@ -417,17 +448,21 @@ class ClaimController(Controller[AllocationClaim]):
         Kubernetes does not delete the claim if its object has a namespace, because claims have none. It also
         misses an object that is deleted and created again while its garbage collector is disconnected.
         """
-        used_by = claim.spec.resource_ref
-        is_guard = (used_by.kind, claim.spec.attribute) == ("NATGateway", ROLLBACK_GUARD)
-        if used_by.namespace or (is_guard and used_by.uid):
-            return self._is_gone(used_by.key, used_by.uid)
-        if used_by.kind == "VpcEndpoint" and not used_by.uid and _is_generated(claim):
-            # The claim of an endpoint with a wildcard has no uid. A restored one has no lease.
-            return self.objects.at(used_by.key) is None and not self.objects.owned(claim.metadata.uid)
-        if used_by.kind not in BY_KIND or not used_by.uid or not self._is_gone(used_by.key, used_by.uid):
-            return False
-        # One that was orphaned keeps its lease for the next object of that name. A restored one has none.
-        is_owned = any(owner.uid == used_by.uid for owner in claim.owners)
+        claimant = claim.spec.resource_ref
+        is_gateway_placeholder = (claimant.kind, claim.spec.attribute) == ("NATGateway", ROLLBACK_GUARD)
+        # These claims have no owner reference, so nobody can have orphaned them on purpose.
+        if claimant.namespace or (is_gateway_placeholder and claimant.uid):
+            return self._is_gone(claimant.key, claimant.uid)
+        if claimant.kind == "VpcEndpoint" and not claimant.uid and _is_generated(claim):
+            # The claim of an endpoint with a wildcard names no uid, so look the endpoint up by name. Such a
+            # claim is deleted only if it owns no lease, as after a restore from a backup.
+            return self.objects.at(claimant.key) is None and not self.objects.owned(claim.metadata.uid)
+        if claimant.kind not in BY_KIND or not claimant.uid or not self._is_gone(claimant.key, claimant.uid):
+            return False  # the object exists, or we cannot tell
+
+        # The object is gone. The claim stays only if it was orphaned and still owns a lease, which a claim
+        # from a backup does not.
+        is_owned = any(owner.uid == claimant.uid for owner in claim.owners)
         return is_owned or not self.objects.owned(claim.metadata.uid)
 
     def _is_gone(self, key: Key, uid: str) -> bool:
@@ -445,27 +480,30 @@ class ClaimController(Controller[AllocationClaim]):
         return pool is None or lease.spec.value in PoolValues(pool.spec)
 
     async def _allocate(self, claim: AllocationClaim) -> AllocationLease | None:
-        """Create a lease for a value of the first pool that has one for the claim, and return it. Otherwise
-        report why there is none, note that the claim waits, and return None. Raise TryAgain instead if it
-        asks for an address whose reuse is delayed.
+        """Allocate an address or id from the first of the claim's pools that has one, and return its new
+        lease.
+
+        If no pool has one, write the reasons into the claim's status, put the claim on the waiting list, and
+        return None. Raise TryAgain instead if the claim asks for a recently freed address that may not be
+        reused yet.
         """
         wanted = _requested(claim)
         namespace = claim.spec.resource_ref.namespace
         reasons = []
         awaited_by_pool = {}
         is_delayed = False
-        earlier = self._earlier(claim)
+        earlier = self._earlier_value(claim)  # what the claim's object had before, and should get again
 
         for name in (reference.name for reference in claim.spec.pool_refs):
             pool = self.objects.get(AllocationPool, name)
             awaited_by_pool[name] = str(wanted) if wanted else ANY
             if pool is None:
                 reasons.append(f"AllocationPool {name} does not exist yet")
-            elif self._delay(pool).is_foreign(wanted.ip, claim):
+            elif self._reuse_delay(pool).is_foreign(wanted.ip, claim):
                 # The address was freed only recently, and a node may still take it for its former user's.
                 whose = "outside this namespace" if namespace else "by another object"
                 reasons.append(f"{wanted} was in use {whose} {_RECENTLY}")
-                self._awaited.setdefault((name, wanted.ip), set()).add(claim.key)
+                self._held_for_claims.setdefault((name, wanted.ip), set()).add(claim.key)
                 is_delayed = True
             elif earlier and not wanted and self._is_about_to_be_free(pool, earlier):
                 reasons.append(f"waits until an earlier AllocationLease of {earlier} is deleted")
@@ -473,14 +511,17 @@ class ClaimController(Controller[AllocationClaim]):
             else:
                 value = self._if_free(pool, wanted) if wanted else self._choose(pool, claim, earlier)
                 if value:
-                    self._serve(claim)
-                    return await self._lease(claim, pool, value)
-                reasons.append(self._why_taken(pool, wanted, namespace) if wanted else _exhausted(pool))
+                    self._leave_waiting_list(claim)
+                    return await self._create_lease(claim, pool, value)
+                reasons.append(
+                    self._why_taken(pool, wanted, namespace) if wanted else _exhausted_message(pool)
+                )
 
         # No pool has a value now, so the claim waits in all of them.
         self._waiting.put(claim.key, awaited_by_pool)
         for name, value_text in awaited_by_pool.items():
-            if value_text != ANY:  # it may have been first among those that accept any value
+            # A claim that waits for one specific value gives up its turn for any value to the next claims.
+            if value_text != ANY:
                 for key in self._next_waiting(name):
                     self.enqueue(key)
 
@@ -491,13 +532,15 @@ class ClaimController(Controller[AllocationClaim]):
         return None
 
     def _if_free(self, pool: AllocationPool, value: AllocationValue) -> AllocationValue | None:
-        return value if PoolValues(pool.spec).can_allocate(value) and not self._holder(pool, value) else None
+        return (
+            value if PoolValues(pool.spec).can_allocate(value) and not self._lease_of(pool, value) else None
+        )
 
     def _is_about_to_be_free(self, pool: AllocationPool, value: AllocationValue) -> bool:
         """Return whether `value` is held by a lease that will soon be deleted, because the lease is from a
         backup, or its claim or that claim's object is gone.
         """
-        lease = self._holder(pool, value)
+        lease = self._lease_of(pool, value)
         if lease is None or not lease.owners:
             return lease is not None and _is_restored(lease)
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
@@ -506,53 +549,62 @@ class ClaimController(Controller[AllocationClaim]):
     def _choose(
         self, pool: AllocationPool, claim: AllocationClaim, earlier: AllocationValue
     ) -> AllocationValue | None:
-        is_awaited = (pool.name, earlier.ip) in self._awaited
-        is_foreign = self._delay(pool).is_foreign(earlier.ip, claim)
-        if earlier and not is_awaited and not is_foreign and self._if_free(pool, earlier):
+        """Return a value for a claim that accepts any: its `earlier` one if possible, or else a free one."""
+        is_held_for_others = (pool.name, earlier.ip) in self._held_for_claims
+        is_delayed = self._reuse_delay(pool).is_foreign(earlier.ip, claim)
+        if earlier and not is_held_for_others and not is_delayed and self._if_free(pool, earlier):
             return earlier
         return self._first_free(pool, claim.spec.resource_ref.namespace)
 
     def _first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
-        """Return a free value of the pool, or None. Delayed and recorded addresses are the last resort."""
+        """Return a free address or id of the pool for an object in `namespace`, or None if there is none.
+
+        Two kinds of free addresses are the last resort: those freed so recently that their reuse is delayed,
+        and those that an annotation records for an object that may be restored from a backup.
+        """
         values = PoolValues(pool.spec)
         version = _version(pool)
-        delay = self._delay(pool)
+        delayed = self._reuse_delay(pool)
         skipped = self._skipped.setdefault(pool.name, {})
         is_recorded = partial(recorded_addresses.is_reserved, self.objects, pool)
 
         # Go on where the last search has ended, so that an allocation does not scan all used values.
-        seen_version, start = self._start.get(pool.name, (version, 0))
+        seen_version, start = self._search_start.get(pool.name, (version, 0))
         if seen_version != version:
             start = 0
         for position in range(start, len(values)):
             value = values.at(position)
-            if value is None or value.ip in delay or (pool.name, value.ip) in self._awaited:
+            if value is None or value.ip in delayed or (pool.name, value.ip) in self._held_for_claims:
                 continue
-            if self._holder(pool, value):
+            if self._lease_of(pool, value):
                 continue
             if is_recorded(value.ip):  # for an object that may be restored
                 skipped[value.ip] = None
                 continue
-            self._start[pool.name] = version, position + 1
+            self._search_start[pool.name] = version, position + 1
             return value
-        self._start[pool.name] = version, len(values)
+        self._search_start[pool.name] = version, len(values)
 
         # The pool is nearly full. First take what this namespace or a lease from a backup has freed, then a
         # recorded address, and last one that another namespace has just freed.
-        freed = chain(delay.freed_by(namespace), delay.freed_by(None))
+        freed = chain(delayed.freed_by(namespace), delayed.freed_by(None))
         delayed_but_harmless = filterfalse(is_recorded, freed)
-        recorded = (ip for ip in skipped if ip not in delay)
-        for ip in chain(delayed_but_harmless, recorded, delay.fallbacks(namespace)):
+        recorded = (ip for ip in skipped if ip not in delayed)
+        for ip in chain(delayed_but_harmless, recorded, delayed.fallbacks(namespace)):
             value = AllocationValue(ip=ip)
-            is_awaited = (pool.name, value.ip) in self._awaited
+            is_held_for_others = (pool.name, value.ip) in self._held_for_claims
             is_being_leased = generated_names.lease(pool.name, value) in self._creating
-            if not is_awaited and not is_being_leased and self._if_free(pool, value):
+            if not is_held_for_others and not is_being_leased and self._if_free(pool, value):
                 return value
         return None
 
     def _delay_reuse(self, lease: AllocationLease) -> bool:
-        """Delay the reuse of a deleted lease's value. Return False if its pool has no such delay."""
-        namespace = self._namespaces.pop(lease.metadata.uid, None)
+        """Keep the address of a deleted lease from being reused for REUSE_DELAY_S, and return True. Return
+        False if its pool has no such delay.
+        """
+        # The namespace that had the address may reuse it sooner. That namespace is in the lease's claim, or
+        # was saved when the claim was deleted.
+        namespace = self._namespace_by_lease.pop(lease.metadata.uid, None)
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
         if claim is not None and lease.is_owned_by(claim):
             namespace = claim.spec.resource_ref.namespace
@@ -560,42 +612,42 @@ class ClaimController(Controller[AllocationClaim]):
         if pool is None or not _has_reuse_delay(pool):
             return False
         until = asyncio.get_running_loop().time() + REUSE_DELAY_S
-        self._delay(pool).add(lease.spec.value.ip, namespace, until, lease.spec.claim_ref.name)
+        self._reuse_delay(pool).add(lease.spec.value.ip, namespace, until, lease.spec.claim_ref.name)
         return True
 
-    def _delay(self, pool: AllocationPool) -> ReuseDelay:
+    def _reuse_delay(self, pool: AllocationPool) -> ReuseDelay:
         """Return the addresses of a pool that are still delayed."""
         delay = self._delays.setdefault(pool.name, ReuseDelay())
         for address in delay.expire(asyncio.get_running_loop().time()):
-            self._restart(pool.name, AllocationValue(ip=address))
+            self._rewind_search(pool.name, AllocationValue(ip=address))
         return delay
 
-    def _stop_awaiting(self, claim: AllocationClaim) -> Iterator[Key]:
-        """Remove a claim from those that wait for the reuse delay of the address that it asks for. If it was
-        the last, stop keeping that address from claims that accept any, and yield the claims that still ask
-        for it.
+    def _release_hold(self, claim: AllocationClaim) -> Iterator[Key]:
+        """Stop holding a recently freed address for this claim, which has asked for exactly that address.
+
+        If it is held for no other claim, make it available to all, and yield the next claims that ask for it.
         """
         wanted = _requested(claim)
-        for name in (reference.name for reference in claim.spec.pool_refs):
-            waiting = self._awaited.get((name, wanted.ip), set())
-            waiting.discard(claim.key)
-            if not waiting and self._awaited.pop((name, wanted.ip), None) is not None:
-                self._restart(name, wanted)
-                yield from self._waiting.first(name, wanted.ip)
+        for pool_name in (reference.name for reference in claim.spec.pool_refs):
+            held_for = self._held_for_claims.get((pool_name, wanted.ip), set())
+            held_for.discard(claim.key)
+            if not held_for and self._held_for_claims.pop((pool_name, wanted.ip), None) is not None:
+                self._rewind_search(pool_name, wanted)
+                yield from self._waiting.first(pool_name, wanted.ip)
 
-    def _restart(self, name: str, value: AllocationValue) -> None:
+    def _rewind_search(self, name: str, value: AllocationValue) -> None:
         """Make the search for a free value in the pool `name` start at `value` or earlier, so that it finds
         this value again.
         """
         pool = self.objects.get(AllocationPool, name)
         position = PoolValues(pool.spec).position(value) if pool else None
         if pool is None or position is None:
-            self._start.pop(name, None)
-        elif pool.name in self._start:
-            seen, start = self._start[pool.name]
-            self._start[pool.name] = seen, min(start, position)
+            self._search_start.pop(name, None)
+        elif pool.name in self._search_start:
+            seen_version, start = self._search_start[pool.name]
+            self._search_start[pool.name] = seen_version, min(start, position)
 
-    async def _lease(
+    async def _create_lease(
         self, claim: AllocationClaim, pool: AllocationPool, value: AllocationValue
     ) -> AllocationLease:
         """Create the lease of `value`. Its name contains the value, so the store refuses a second one."""
@@ -610,22 +662,26 @@ class ClaimController(Controller[AllocationClaim]):
         try:
             created = await self._create(lease)
         except BaseException:
-            self._start.pop(pool.name, None)  # the value may still be free
+            # The search has passed this value, which may still be free, so the next one starts over.
+            self._search_start.pop(pool.name, None)
             raise
         finally:
             self._creating.discard(lease.name)
 
         # The value is taken, so it is no longer a candidate of any kind.
-        self._delay(pool).discard(value.ip)
-        self._awaited.pop((pool.name, value.ip), None)
+        self._reuse_delay(pool).discard(value.ip)
+        self._held_for_claims.pop((pool.name, value.ip), None)
         self._skipped.get(pool.name, {}).pop(value.ip, None)
         return created
 
-    def _holder(self, pool: AllocationPool, value: AllocationValue) -> AllocationLease | None:
+    def _lease_of(self, pool: AllocationPool, value: AllocationValue) -> AllocationLease | None:
         return self.objects.get(AllocationLease, generated_names.lease(pool.name, value))
 
     def _why_taken(self, pool: AllocationPool, value: AllocationValue, namespace: str) -> str:
-        lease = self._holder(pool, value)
+        """Return the message for a claim in `namespace` that cannot have the `value` it asks for. The message
+        does not reveal the objects of other namespaces.
+        """
+        lease = self._lease_of(pool, value)
         if lease is None:
             return f"{value} is not in AllocationPool {pool.name}, or is reserved there: ask for another"
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
@@ -639,14 +695,14 @@ def _requested(claim: AllocationClaim) -> AllocationValue:
     return AllocationValue(number=claim.spec.requested_number, ip=claim.spec.requested_ip)
 
 
-def _changes(claim: AllocationClaim, earlier: str, address: str) -> list[Condition]:
-    """Return a list with the False condition AddressKept if the claim's `address` is not the `earlier` one of
-    its object, or if the claim has that condition already. A claim that requests a specific value gets [].
+def _address_change_conditions(claim: AllocationClaim, earlier: str, address: str) -> list[Condition]:
+    """Return the condition AddressKept=False, in a list, if the claim's object got `address` instead of its
+    `earlier` one. Return [] if it has kept its address, or asks for a specific one.
     """
     if _requested(claim):
         return []
     if earlier in ("", address):
-        return moved(claim)
+        return moved(claim)  # the condition from a previous change stays, if there is one
     what = claim.spec.attribute
     text = f"{what} was {earlier}, which is taken or not in the pool any more, and is {address} now"
     return [condition(recorded_addresses.ADDRESS_KEPT, False, "AddressChanged", text)]
@@ -657,15 +713,16 @@ def _has_reuse_delay(pool: AllocationPool) -> bool:
     return is_of_subnet or pool.name == generated_names.endpoint_pool(DEFAULT_VPC)
 
 
-def _exhausted(pool: AllocationPool) -> str:
+def _exhausted_message(pool: AllocationPool) -> str:
+    """Return a message that says that the pool is full, and what the user can do about it."""
     what = "ids" if pool.spec.type == "number" else "addresses"
-    values = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
+    problem = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
     owner = next((Key(reference.kind, reference.name) for reference in pool.metadata.owner_references), None)
     if owner and owner.kind == "Vpc":
-        return f"{values}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
+        return f"{problem}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
     if owner:
-        return f"{values}: delete Pods in {owner}, or use another Subnet"
-    return f"{values}: raise its spec.number.max, or delete objects that have one"
+        return f"{problem}: delete Pods in {owner}, or use another Subnet"
+    return f"{problem}: raise its spec.number.max, or delete objects that have one"
 
 
 def _version(pool: AllocationPool) -> str:
@@ -714,9 +771,10 @@ class ReuseDelay:
             yield first
 
     def is_foreign(self, address: str, claim: AllocationClaim) -> bool:
-        """Return whether `claim` must wait for the reuse delay of `address`: the delay is still running, and
-        the address was last used by another claim whose object was not in the same namespace. If the object
-        of `claim` is cluster-scoped, any other claim counts.
+        """Return whether someone else has freed `address` so recently that `claim` may not have it yet.
+
+        The same claim may reuse it at once, and so may any object of the same namespace. Cluster-scoped
+        objects, whose namespace is "", do not count as sharing one.
         """
         freed = self._freed.get(address)
         namespace = claim.spec.resource_ref.namespace

@@ -61,7 +61,7 @@ class PodController(Controller[Pod]):
         """Return whether a change from `old` to `new` cannot affect any Pod's NetworkInterface."""
         match old, new:
             case Pod(), Pod():
-                return _request_of(old) == _request_of(new)
+                return _interface_inputs(old) == _interface_inputs(new)
             case NetworkInterface(), NetworkInterface():
                 return has_same_request(old, new)
             case Subnet(), Subnet():
@@ -69,6 +69,9 @@ class PodController(Controller[Pod]):
         return isinstance(new or old, NetworkEndpoint)
 
     async def reconcile(self, pod: Pod) -> None:
+        """Create or update the Pod's NetworkInterface, which gets it an address. Delete (`disown`) an
+        interface that the Pod no longer needs, or cannot take over from an earlier Pod of its name.
+        """
         name = generated_names.interface(pod.name)
         existing = self.objects.get(NetworkInterface, name, pod.namespace)
 
@@ -77,16 +80,18 @@ class PodController(Controller[Pod]):
                 await self.disown(existing)
             return
 
-        # A queue may hold back more Pods than the Subnet has addresses. A lab ignores the gates.
-        if pod.spec.scheduling_gates and not self.installation.allocate_in_default:
+        # A gated Pod gets no address yet, because a job queue may hold back more Pods than the Subnet has
+        # addresses. A lab, which runs without Kubernetes, ignores scheduling gates.
+        is_lab = self.installation.allocate_in_default
+        if pod.spec.scheduling_gates and not is_lab:
             if existing is not None and existing.is_owned_by(pod) and not pod.stateful_set:
-                await self.disown(existing)  # of an earlier release
+                await self.disown(existing)  # an earlier release of juneau has created it
             return
 
         subnet = self.objects.get(Subnet, pod.subnet)
         if pod.spec.host_network or subnet is None:
             return
-        if subnet.spec.vpc == DEFAULT_VPC and not self.installation.allocate_in_default:
+        if subnet.spec.vpc == DEFAULT_VPC and not is_lab:
             return  # the cluster's own CNI plugin gives it an address
 
         reference = PodReference(name=pod.name, uid=pod.metadata.uid, interface=generated_names.POD_INTERFACE)
@@ -111,7 +116,7 @@ class PodController(Controller[Pod]):
         await self.own(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
 
 
-def _request_of(pod: Pod) -> object:
+def _interface_inputs(pod: Pod) -> object:
     """Return the fields of a Pod that determine the spec and the owners of its NetworkInterface."""
     spec = pod.spec
     placement = (spec.node_name, spec.host_network, spec.scheduling_gates)
@@ -184,14 +189,14 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
             case Pod(), Pod():
                 if old.metadata.labels != new.metadata.labels or old.named_ports != new.named_ports:
                     return False
-                return old.status.pod_ip == new.status.pod_ip or self._has_started(old, new)
+                return old.status.pod_ip == new.status.pod_ip or self._got_expected_ip(old, new)
             case Subnet(), Subnet():
                 return old.spec == new.spec and old.status.is_true("Ready") == new.status.is_true("Ready")
             case Vpc(), Vpc():
                 return old.spec.allowed_namespaces == new.spec.allowed_namespaces
         return False
 
-    def _has_started(self, old: Pod, new: Pod) -> bool:
+    def _got_expected_ip(self, old: Pod, new: Pod) -> bool:
         """Return whether this change gives a Pod its first IP address, and that is the address of its
         NetworkInterfaces.
 
@@ -204,6 +209,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         """Yield the interfaces to reconcile after a change of another object."""
+        # If `changed` is an address pool that is being deleted, its Subnet's interfaces are affected.
         for subnet in owners_of_old_pool(changed):
             yield from self.objects.referring(NetworkInterface, subnet)
 
@@ -230,42 +236,45 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         if subnet is None:
             await self.release(interface)
             text = f"Subnet {subnet_name} does not exist: create it, or delete the Pod"
-            state = ready(False, "SubnetNotFound", text)
-            await self.report(interface, state, address="", mac_address="")
+            ready_condition = ready(False, "SubnetNotFound", text)
+            await self.report(interface, ready_condition, address="", mac_address="")
             return
         if not interface.status.address and not subnet.status.is_true("Ready"):
-            state = ready(False, "SubnetNotReady", f"Subnet {subnet_name} is not ready: see its conditions")
-            await self.report(interface, state)
+            ready_condition = ready(
+                False, "SubnetNotReady", f"Subnet {subnet_name} is not ready: see its conditions"
+            )
+            await self.report(interface, ready_condition)
             return
 
         # A running Pod keeps its address even if its namespace may no longer use the Subnet.
         refusal = self.not_allowed(interface, subnet_name)
-        refusals = [refusal] if refusal and not self._has_address(interface) else []
-        denied = self.refusal(interface, "NamespaceNotAllowed", refusals)
-        if denied:
+        enforced_refusals = [refusal] if refusal and not self._has_address(interface) else []
+        denied_condition = self.refusal(interface, "NamespaceNotAllowed", enforced_refusals)
+        if denied_condition:
             await self.release(interface)
-            await self.report(interface, denied, address="", mac_address="")
+            await self.report(interface, denied_condition, address="", mac_address="")
             return
 
         pool = generated_names.subnet_pool(subnet_name)
         pinned = AllocationValue(ip=interface.spec.address)
         claim = await self.claim(interface, pool, "status.address", pinned)
-        await self.release(interface, claim)  # all claims but this one
+        await self.release(interface, claim)  # deletes the interface's other claims
         if _allocation_is_imminent(interface, claim):
-            return
+            return  # the allocation queues the interface again
 
         address = claim.status.value.ip if claim else ""
         pod = self.objects.get(Pod, interface.spec.pod_ref.name, interface.namespace)
-        state = _ready_condition(subnet_name, address, claim, pod)
+        ready_condition = _ready_condition(subnet_name, address, claim, pod)
         mac = str(addressing.pod_mac(IPv4Address(address))) if address else ""
         fields: dict[str, Any] = {"address": address, "mac_address": mac}
         if pod is not None and pod.metadata.uid == interface.spec.pod_ref.uid:
             fields |= {"pod_labels": pod.metadata.labels, "named_ports": pod.named_ports}
         await self.report(
-            interface, state, *_namespace_condition(interface, refusal), *moved(claim), **fields
+            interface, ready_condition, *_namespace_condition(interface, refusal), *moved(claim), **fields
         )
 
-        if interface.status.address not in ("", address):  # the checks above have relied on the old address
+        # The checks above have relied on the old address, so repeat them if it has changed.
+        if interface.status.address not in ("", address):
             self.enqueue(interface.key)
 
     def _has_address(self, interface: NetworkInterface) -> bool:
@@ -277,7 +286,9 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
 
 
 def _ready_condition(subnet: str, address: str, claim: AllocationClaim | None, pod: Pod | None) -> Condition:
-    """Return the condition Ready of an interface whose `claim` has got `address`, or "" so far."""
+    """Return an interface's Ready condition. `address` is what its `claim` was allocated, or "" if nothing
+    yet.
+    """
     if not address:
         return ready(False, "AddressPending", pending(claim))
 
@@ -305,6 +316,8 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
     kind = ServiceNATAttachment
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the attachments to reconcile after a change of another object."""
+        # If `changed` is an address pool that is being deleted, the Vpcs that use its Subnet are affected.
         for subnet in owners_of_old_pool(changed):
             for vpc in self.objects.referring(Vpc, subnet):
                 yield from self.objects.referring(ServiceNATAttachment, vpc)
@@ -315,7 +328,9 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
                 yield from self.objects.referring(ServiceNATAttachment, Key("Vpc", changed.spec.vpc))
 
     async def reconcile(self, attachment: ServiceNATAttachment) -> None:
-        """Give a node its SNAT address in a provider Vpc, or delete an attachment that is not needed."""
+        """Give a node its SNAT address in a Vpc that offers Services to other Vpcs, and write it into the
+        attachment's status. Delete an attachment that is not needed.
+        """
         vpc = self.objects.get(Vpc, attachment.spec.vpc)
         node = self.objects.get(Node, attachment.spec.node_name)
         expected_name = generated_names.nat_attachment(attachment.spec.node_name, attachment.spec.vpc)
@@ -344,9 +359,9 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
             claim = await self.claim(attachment, pool, "status.assignedIP")
             address = claim.status.value.ip if claim else ""
             problem = pending(claim)
-        await self.release(attachment, claim)  # all claims but this one
+        await self.release(attachment, claim)  # deletes the attachment's other claims
 
         if _allocation_is_imminent(attachment, claim):
-            return
+            return  # the allocation queues the attachment again
         state = ready(True, "ReconcileSucceeded") if address else ready(False, "AddressPending", problem)
         await self.report(attachment, state, assigned_ip=address)

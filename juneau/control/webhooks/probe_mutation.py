@@ -23,9 +23,11 @@ _PAUSE_S: Final = 0.05
 
 
 async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
-    """Return `pod`, which is being created, with the ports of its probes and hooks rewritten to the probe
-    ports of its Vpc. An annotation maps them to the application's ports. A Pod of the cluster network is
-    unchanged, except that a copy of a mutated Pod gets the application's ports back.
+    """Return a new Pod with the ports of its health probes and lifecycle hooks rewritten to probe ports.
+
+    Each Vpc has its own probe ports, which tell the node which Pod the kubelet means although addresses
+    overlap. An annotation maps them back to the application's ports. A Pod outside of Vpcs is unchanged,
+    except that a copy of a mutated Pod gets the application's ports back.
 
     Raise ValueError if the Pod calls more than `probe_ports.PER_VPC` ports, or if its Vpc still has no id at
     `deadline`, in the loop's time.
@@ -40,6 +42,7 @@ async def choose(informer: Informer, pod: Pod, deadline: float) -> Pod:
     called_ports = [port for _, port in calls(manifest.get("spec", {}))]
     app_ports = dict.fromkeys(app_port_by_probe.get(port, port) for port in called_ports)  # each once
     if subnet is None or not app_ports:
+        # The Pod needs no probe ports, so only undo an earlier rewrite.
         return _replaced(manifest, app_port_by_probe, {}) if app_port_by_probe else pod
     if len(app_ports) > probe_ports.PER_VPC:
         cause = (

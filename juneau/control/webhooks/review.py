@@ -126,6 +126,11 @@ class Reviewer:
     async def _response(
         self, request: Mapping[str, Any], deadline: float, tenant: Hashable, *, mutates: bool
     ) -> dict[str, Any]:
+        """Decide an admission request, and return the `response` of its AdmissionReview: a refusal, or a
+        permission with warnings and, if `mutates`, a patch.
+
+        CPU-bound steps go through the scheduler, which charges their time to `tenant`.
+        """
         objects = self._informer.objects
         received = request["object"]
         run = self._scheduler.run
@@ -134,20 +139,22 @@ class Reviewer:
         if is_binding(request):
             return await self._review_binding(request)
         if ingress_warnings.is_ingress(request):
-            notes = await run(tenant, lambda: ingress_warnings.warnings(objects, request))
-            return {"allowed": True, "warnings": list(map(str, notes))}
+            warnings = await run(tenant, lambda: ingress_warnings.warnings(objects, request))
+            return {"allowed": True, "warnings": list(map(str, warnings))}
         if daemon_set_warnings.is_daemon_set(request):
-            notes = await run(tenant, lambda: daemon_set_warnings.warnings(objects, request))
+            warnings = await run(tenant, lambda: daemon_set_warnings.warnings(objects, request))
             pod = daemon_set_warnings.pod_of(request)
-            notes += await daemon_set_nodes.warnings(objects, pod, self._connection, self._scheduler, tenant)
-            return {"allowed": True, "warnings": list(map(str, notes))}
+            warnings += await daemon_set_nodes.warnings(
+                objects, pod, self._connection, self._scheduler, tenant
+            )
+            return {"allowed": True, "warnings": list(map(str, warnings))}
 
         # The size is checked first, because parsing a huge object would delay other tenants.
         if received:
             if received.get("kind") == "NetworkPolicy" and not size_limits.is_limited(
                 objects, received, None
             ):
-                return {"allowed": True}
+                return {"allowed": True}  # its namespace does not use juneau's Subnets
             cause = await run(tenant, lambda: _too_large(objects, request))
             if cause:
                 return _refusal(cause)
@@ -159,7 +166,7 @@ class Reviewer:
         except StoreError as error:  # after mutation, the API server's own validation reports it
             return {"allowed": True} if mutates else _refusal(str(error))
 
-        # A deletion must wait while the object's owner still needs it.
+        # A deletion, for which `new` is None, is refused while the object's owner still needs it.
         if new is None and isinstance(old, NetworkInterface | NetworkEndpoint):
             return await self._review_garbage_collection(old)
         if new is None and old is not None:
@@ -168,42 +175,50 @@ class Reviewer:
                 return _refusal(f"{old} stays until nothing uses {owner}")
 
         try:
-            admitted, notes = await self._admitted(new, old, deadline, tenant, mutates=mutates)
+            admitted, warnings = await self._admitted(new, old, deadline, tenant, mutates=mutates)
         except (StoreError, ValueError) as error:
             return _refusal(str(error))
+        # Validation comes after all mutating webhooks, so a new Pod should have our additions by now.
         if not mutates and old is None and _lacks_additions(new, admitted):
-            notes.append(_CHANGED_AFTER_MUTATION)
+            warnings.append(_CHANGED_AFTER_MUTATION)
 
         mutated = admitted if mutates else None
-        return await run(tenant, lambda: _allowed(received, new, old, mutated, notes))
+        return await run(tenant, lambda: _allowed(received, new, old, mutated, warnings))
 
     async def _admitted(
         self, new: Resource | None, old: Resource | None, deadline: float, tenant: Hashable, *, mutates: bool
     ) -> tuple[Resource | None, list[Refusal]]:
-        """Return the object as admission has mutated it, and the warnings. Raise ValueError if the change is
-        refused, and StoreError if an object cannot be read again.
+        """Run the admission rules and mutations on a change from `old` to `new`, and return the mutated
+        object and the warnings.
+
+        `mutates` is True in the mutating webhook. Raise ValueError if the change is refused, and StoreError
+        if an object cannot be read from the API server.
         """
         if isinstance(new, NetworkPolicy):
             review = partial(network_policy_review.review, self._informer.objects, new, old)
             return new, await self._scheduler.run(tenant, review)
 
-        # Before the rules: an updated or copied Pod gets its earlier probe ports.
+        # juneau rewrites the ports of a Pod's health probes. An updated or copied Pod gets the same ones
+        # again before the rules see it.
         if mutates and isinstance(new, Pod) and isinstance(old, Pod):
             new = await self._scheduler.run(tenant, partial(probe_mutation.keep, new, old))
         elif mutates and isinstance(new, Pod):
             restore = partial(copied_pod_probe_ports.with_probe_ports, self._informer.objects, new)
             new = await self._scheduler.run(tenant, restore)
         elif self._placement and isinstance(new, Pod) and old is None and new.spec.node_name:
+            # The rules check the Node that this Pod names, so refresh it in the cache.
             await self._placement.current_node(new.spec.node_name)
 
-        admitted, notes = await self._decide(new, old, deadline, tenant)
+        admitted, notes = await self._run_rules(new, old, deadline, tenant)
 
         # These mutations of a new Pod may wait for the API server, which the rules cannot.
         if mutates and isinstance(admitted, Pod) and old is None:
             admitted = await probe_mutation.choose(self._informer, admitted, deadline)
             if self._connection and isinstance(new, Pod) and writer_of(new.spec) is None:
+                # The Pod came without juneau's init container. If it has one now, lower its CPU and memory.
                 admitted = await init_container_size.lowered(self._connection, admitted, deadline)
             if self._placement and not admitted.is_in_cluster_network:
+                # During an upgrade, parts of the previous release may still require their Pod affinity.
                 admitted = await self._placement.with_fallback(admitted, deadline)
         return admitted, notes
 
@@ -229,10 +244,10 @@ class Reviewer:
         return {"allowed": True}
 
     async def _owner_in_use(self, request: Mapping[str, Any], dependent: Resource) -> Resource | None:
-        """Return the controlling owner of `dependent` if `request` comes from the garbage collector, and that
-        owner still has the finalizer that protects it while in use. Otherwise return None.
+        """Return the owner for whose sake the garbage collector may not delete `dependent` yet, or None.
 
-        The deletion is then refused. Argo CD deletes in the foreground, which would free the ids and
+        That is a controlling owner, such as a Subnet, which still has the finalizer that protects it while in
+        use. A foreground deletion, as by Argo CD, deletes dependents first, which would free the ids and
         addresses of a network in use.
         """
         username = request.get("userInfo", {}).get("username")
@@ -250,21 +265,23 @@ class Reviewer:
             return owner
         return None
 
-    async def _decide(
+    async def _run_rules(
         self, new: Resource | None, old: Resource | None, deadline: float, tenant: Hashable
     ) -> tuple[Resource | None, list[Refusal]]:
         """Run the admission rules. Return the mutated object, or None for a deletion, and the warnings. Raise
         Denied if the change is refused.
 
-        The rules run again until the objects that cause a refusal or warning are up to date, or `deadline`
-        has passed. A new Pod also waits for the addresses of its Subnet's services, and ValueError is raised
-        if one is still missing at `deadline`.
+        The rules read a cache that may be stale. So the objects that cause a refusal or warning (`because`)
+        are read again from the API server, and the rules are repeated if one has changed, until `deadline`.
+
+        A new Pod also waits for the addresses of its Subnet's services. Raise ValueError if one is still
+        missing at `deadline`.
         """
         if isinstance(new, Service) or (isinstance(new, Pod) and old is None):
             await self._refresh_namespace(new)
 
         while True:
-            notes: list[Refusal] = []
+            notes: list[Refusal] = []  # the rules append their warnings
             try:
                 admit = partial(self._admit, self._informer.objects, new, old, notes)
                 admitted = await self._scheduler.run(tenant, admit)
@@ -299,11 +316,13 @@ class Reviewer:
         return has_waited
 
     async def _refresh_namespace(self, new: Pod | Service) -> None:
-        """Read the namespace of `new` again if the cache lacks it or its label `subnet`, and read the Subnet
-        in that label if the cache lacks it. Do nothing if an annotation of `new` names its own Subnet or Vpc.
+        """Make sure that the cache has the Subnet that a Pod or Service inherits from its namespace's label.
+
+        The namespace, its label or the Subnet may be only milliseconds old, so whichever the cache lacks is
+        read from the API server.
         """
         if new.metadata.annotation("subnet" if isinstance(new, Pod) else "vpc"):
-            return
+            return  # it names its own network, and inherits none
 
         objects = self._informer.objects
         namespace = objects.get(Namespace, new.namespace)
@@ -345,7 +364,7 @@ def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:
     new = received | {"metadata": metadata}
     old = request.get("oldObject") or None
 
-    for refusal in size_limits.growth(objects, new, old):
+    for refusal in size_limits.growth(objects, new, old):  # only the first is reported
         namespace = metadata.get("namespace", "") if is_namespaced(received["kind"]) else ""
         return f"{Key(received['kind'], metadata['name'], namespace)}: {refusal}"
     return ""
@@ -374,19 +393,22 @@ def _allowed(
     wanted: Resource | None,
     notes: list[Refusal],
 ) -> dict[str, Any]:
-    """Return the response that allows a change, with its warnings and its patch.
+    """Return the admission response that allows a change from `old` to `new`, with warnings and a JSON Patch.
 
-    `received` is `new` as it was received. `wanted` is the mutated object, or None in the validating webhook.
+    `received` is the raw JSON from which `new` was parsed. `wanted` is the mutated object, or None in the
+    validating webhook. `notes` are the warnings of the admission rules.
     """
     response: dict[str, Any] = {"allowed": True}
 
+    # Only the raw JSON shows the CIDRs that parsing has normalized, and the fields that were null.
     notes_on_json = (*corrections(received, new), *received_nulls(received, new, old)) if new else ()
     warnings = [f"{new or old}: {note}" for note in (*notes_on_json, *notes)]
     if warnings:
         response["warnings"] = warnings  # kubectl prints them
 
+    # Parsing may normalize juneau's own kinds, so they get a patch even if no rule has mutated them.
     if wanted is not None and (isinstance(new, CustomResource) or wanted is not new):
-        changes = json.dumps(list(_changes(received, wanted.to_json())))
+        changes = json.dumps(list(_json_patch(received, wanted.to_json())))
         response |= {"patchType": "JSONPatch", "patch": base64.b64encode(changes.encode()).decode()}
     return response
 
@@ -395,7 +417,7 @@ def _refusal(message: str) -> dict[str, Any]:
     return {"allowed": False, "status": {"code": 403, "reason": "Forbidden", "message": message}}
 
 
-def _changes(received: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+def _json_patch(received: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the JSON Patch operations that give `received` the spec, labels, annotations, finalizers and
     owner references of `wanted`. Keys that `wanted` lacks are removed only from the labels.
     """
@@ -413,6 +435,9 @@ def _changes(received: Mapping[str, Any], wanted: Mapping[str, Any]) -> Iterator
 
 
 def _patch(received: Mapping[str, Any], wanted: Mapping[str, Any], path: str) -> Iterator[dict[str, Any]]:
+    """Yield the JSON Patch operations that merge `wanted` into `received`, the object at the
+    pointer `path`.
+    """
     for key, value in wanted.items():
         place = f"{path}/{_escaped(key)}"
         old = received.get(key)

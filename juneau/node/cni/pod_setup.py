@@ -40,9 +40,9 @@ log = logging.getLogger(__name__)
 
 _REPAIR_S: Final = 30.0
 """The interval of the garbage collection of interfaces, records and NetworkEndpoints."""
-_PREDECESSOR_S: Final = 0.2
+_PREDECESSOR_POLL_S: Final = 0.2
 """How often to check whether the NetworkEndpoint of an earlier Pod with the same name is deleted."""
-_PUBLISH_S: Final = 5.0
+_DELETE_TIMEOUT_S: Final = 5.0
 """How long the removal of a container waits for the API server to delete its NetworkEndpoint. After a
 timeout, `repair` tries again.
 """
@@ -61,7 +61,9 @@ class Attachments:
         mtu: int,
         timeout_s: float,
     ) -> None:
-        """`timeout_s` is how many seconds `add` waits for a Pod to be connected, and `look_up` for the API
+        """Prepare to connect the Pods of `node`. `records` keeps a file for each connected container.
+
+        `timeout_s` is how many seconds `add` waits for a Pod to be connected, and `look_up` for the API
         server.
         """
         self._store = store
@@ -141,9 +143,10 @@ class Attachments:
             await asyncio.sleep(_REPAIR_S)
 
     async def repair(self) -> None:
-        """Disconnect the containers whose veth is gone, and delete this node's veths and NetworkEndpoints
-        that have no record. Create a container's missing NetworkEndpoint again, if its Pod still has the
-        address.
+        """Make this node's veths and NetworkEndpoints agree with its on-disk records of connected containers.
+
+        A container whose veth is gone is disconnected. A missing NetworkEndpoint is created again if the Pod
+        still has its address. Veths and NetworkEndpoints without a record are deleted.
         """
         # A locked container is being added or deleted right now.
         records = [record for record in self._records if not self._lock(record.container).locked()]
@@ -153,33 +156,36 @@ class Attachments:
                 log.info("%s was removed without a CNI DEL: disconnect it", record.name)
                 await self.delete(record.container)
             elif self._endpoint(record) is None and self._has_address(record):
-                await self._publish(record)
+                await self._create_endpoint(record)
 
         # A record is written before its veth is created, so none of these belongs to a starting Pod.
-        orphans = veth_names - self._ifnames()
+        orphans = veth_names - self._recorded_ifnames()
         await in_thread(partial(veth.remove, orphans))
 
-        recorded = self._ifnames()  # more Pods may have started meanwhile
+        recorded = self._recorded_ifnames()  # more Pods may have started meanwhile
         for endpoint in self._objects.all(NetworkEndpoint):
             if endpoint.spec.node_name == self._node and endpoint.spec.host_interface not in recorded:
-                await self._withdraw(endpoint)
+                await self._delete_endpoint(endpoint)
 
-    def _ifnames(self) -> set[str]:
+    def _recorded_ifnames(self) -> set[str]:
         return {record.host_ifname for record in self._records}
 
     # One container
 
     async def _add(self, request: Request, netns: Path) -> dict[str, Any]:
+        """Wait for the Pod's address, create its veth pair, and wait until the node has attached it. Return
+        the CNI result, or raise CniError.
+        """
         pod = request.pod
         try:
             async with asyncio.timeout(self._timeout_s):
                 # The controllers allocate the address.
-                interface, subnet = await self._until(pod, lambda: self._address(pod))
+                interface, subnet = await self._until(pod, lambda: self._allocated_interface(pod))
                 record = _record(request.container, pod, interface)
-                await in_thread(partial(self._make, record, subnet, netns))
+                await in_thread(partial(self._create_veth, record, subnet, netns))
 
                 # The NetworkEndpoint makes the node's reconciler attach the veth, and mark it Ready.
-                await self._publish(record)
+                await self._create_endpoint(record)
                 await self._until(pod, lambda: self._is_connected(record))
         except TimeoutError:
             raise CniError(cni_spec_messages.TRY_AGAIN, f"{pod}: {self._why_not_connected(pod)}") from None
@@ -191,8 +197,8 @@ class Attachments:
         address = IPv4Address(record.address)
         return cni_spec_messages.result(request, record.host_ifname, record.mac, address, subnet.spec.cidr)
 
-    def _make(self, record: Record, subnet: Subnet, netns: Path) -> None:
-        """Write the record and create the Pod's veth pair. It blocks."""
+    def _create_veth(self, record: Record, subnet: Subnet, netns: Path) -> None:
+        """Save the container's record to disk, and create the Pod's veth pair. The call blocks."""
         self._records.write(record)  # first, so that the next daemon finds what this one did not finish
 
         cidr = subnet.spec.cidr
@@ -209,43 +215,43 @@ class Attachments:
             )
         )
 
-    async def _publish(self, record: Record) -> None:
+    async def _create_endpoint(self, record: Record) -> None:
         """Create the container's NetworkEndpoint. If an earlier sandbox or Pod has left one of the same name,
         delete it first if it is on this node, and otherwise wait until it is gone.
         """
-        wanted = _endpoint(record, self._node)
+        wanted = _new_endpoint(record, self._node)
         while True:
             try:
                 created = await self._store.create(wanted)
-                self._reconciler.informer.learn(created)  # sooner than the watch would tell it
+                self._reconciler.informer.learn(created)  # caches it without waiting for the watch
                 return
             except AlreadyExists:
-                predecessor = self._endpoint(record, of_any=True)
+                predecessor = self._endpoint(record, of_any_container=True)
                 if predecessor is not None and predecessor.spec.node_name == self._node:
-                    await self._withdraw(predecessor)
+                    await self._delete_endpoint(predecessor)
                 else:  # another node disconnects it, or Kubernetes removes it with its Pod
-                    await asyncio.sleep(_PREDECESSOR_S)
+                    await asyncio.sleep(_PREDECESSOR_POLL_S)
 
     async def _remove(self, container: str) -> None:
-        """Remove a container's veth, then its NetworkEndpoint, and last its record."""
+        """Disconnect a container: remove its veth, then its NetworkEndpoint, and last its on-disk record."""
         record = self._records.get(container)
         if record is None:
             return
         await in_thread(partial(veth.remove, [record.host_ifname]))
 
         try:
-            async with asyncio.timeout(_PUBLISH_S):
+            async with asyncio.timeout(_DELETE_TIMEOUT_S):
                 if not self._reconciler.informer.has_synced:
                     raise Unavailable("the informer cache has not synced yet")
                 endpoint = self._endpoint(record)
                 if endpoint:
-                    await self._withdraw(endpoint)
+                    await self._delete_endpoint(endpoint)
         except (StoreError, TimeoutError) as error:  # `repair` tries again, because the record stays
             log.warning("disconnect %s: %s", record.name, str(error) or "the API server does not answer")
         else:
             self._records.remove(container)
 
-    async def _withdraw(self, endpoint: NetworkEndpoint) -> None:
+    async def _delete_endpoint(self, endpoint: NetworkEndpoint) -> None:
         try:
             await self._store.delete(
                 NetworkEndpoint, endpoint.name, endpoint.namespace, uid=endpoint.metadata.uid
@@ -255,7 +261,7 @@ class Attachments:
 
     # Lookups in the informer cache
 
-    def _address(self, pod: PodName) -> tuple[NetworkInterface, Subnet] | None:
+    def _allocated_interface(self, pod: PodName) -> tuple[NetworkInterface, Subnet] | None:
         interface = self._interface(pod)
         if interface is None or not interface.status.address or self._refusal(interface):
             return None
@@ -270,12 +276,12 @@ class Attachments:
         interface = self._objects.get(NetworkInterface, _interface_name(pod), pod.namespace)
         return interface if interface and interface.spec.pod_ref.uid == pod.uid else None
 
-    def _endpoint(self, record: Record, *, of_any: bool = False) -> NetworkEndpoint | None:
-        """Return the container's NetworkEndpoint, or None. With `of_any`, also accept one of the same name
-        that belongs to another sandbox or Pod.
+    def _endpoint(self, record: Record, *, of_any_container: bool = False) -> NetworkEndpoint | None:
+        """Return the container's NetworkEndpoint, or None. With `of_any_container`, also accept one of the
+        same name that belongs to another sandbox or Pod.
         """
         endpoint = self._objects.get(NetworkEndpoint, _interface_name(record.name), record.namespace)
-        if endpoint is None or of_any:
+        if endpoint is None or of_any_container:
             return endpoint
         return endpoint if endpoint.spec.host_interface == record.host_ifname else None
 
@@ -330,11 +336,12 @@ class Attachments:
                 self._waiting.pop(key, None)
 
     def _on_change(self, old: res.Resource | None, new: res.Resource | None) -> None:
-        """Wake the requests that this change may let go on."""
+        """Wake the CNI requests that may be waiting for the changed object, so that they check again."""
         match new or old:
             case NetworkInterface() | NetworkEndpoint() as changed:
                 concerned = [self._waiting.get(f"{changed.namespace}/{changed.name}", set())]
             case Subnet() | res.Vpc() | res.Namespace():
+                # These decide whether a Pod may join its Subnet, so any request may depend on them.
                 concerned = list(self._waiting.values())
             case _:
                 return
@@ -364,7 +371,8 @@ def _record(container: str, pod: PodName, interface: NetworkInterface) -> Record
     return Record(container, *pod, interface.spec.subnet, status.address, status.mac_address)
 
 
-def _endpoint(record: Record, node: str) -> NetworkEndpoint:
+def _new_endpoint(record: Record, node: str) -> NetworkEndpoint:
+    """Build the NetworkEndpoint of a container. Its Pod owns it, so Kubernetes deletes them together."""
     owner = res.OwnerReference(api_version="v1", kind="Pod", name=record.pod, uid=record.uid, controller=True)
     spec = res.NetworkEndpointSpec(
         node_name=node,

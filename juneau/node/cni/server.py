@@ -74,6 +74,7 @@ class CniServer:
             task.add_done_callback(self._tasks.discard)
 
     async def _serve(self, client: socket.socket) -> None:
+        """Read one request from a connection of the CNI plugin, send the answer, and close the connection."""
         with client:
             try:
                 async with asyncio.timeout(_REQUEST_S):
@@ -92,6 +93,9 @@ class CniServer:
                 client.send(json.dumps(answer).encode())
 
     async def _answer(self, data: bytes, descriptors: list[int]) -> dict[str, Any]:
+        """Parse and run a CNI request, and return the plugin's output. Any error becomes a CNI
+        error result.
+        """
         request = None
         try:
             request = cni_spec_messages.parse(data)
@@ -107,6 +111,7 @@ class CniServer:
             return cni_spec_messages.failure(defect)
 
     async def _carry_out(self, request: Request, descriptors: list[int]) -> dict[str, Any]:
+        """Run a CNI command, and return its result, which is empty for DEL and CHECK. Raises CniError."""
         match request.command:
             case "ADD" if descriptors:
                 # The plugin passes the Pod's network namespace as a descriptor.
@@ -122,8 +127,11 @@ class CniServer:
         return {}
 
     async def _add(self, request: Request, netns: Path) -> dict[str, Any]:
+        """Handle CNI ADD: connect the Pod, or tell the plugin to delegate it to the cluster's own plugin."""
         began = time.monotonic()
         if request.lacks_annotations:
+            # This container runtime does not pass the annotation with the Pod's Subnet, so ask the API
+            # server.
             completed = await self._attachments.look_up(request)
             if completed is None:  # the Pod is in no VPC, so the cluster's own plugin connects it
                 return {"delegate": True}

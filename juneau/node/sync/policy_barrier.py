@@ -24,6 +24,8 @@ from juneau.control.store.interface import StoreError
 log = logging.getLogger(__name__)
 
 _RETRIES: Final = Backoff(0.2, 5.0)
+_CLUSTER_SCOPED: Final = ""
+"""The namespace in the key of an object that has none."""
 
 
 @dataclass(slots=True)
@@ -39,13 +41,13 @@ class PolicyBarrier:
     def __init__(self, informer: Informer, on_open: Callable[[Key], None]) -> None:
         """`on_open` gets the key of a NetworkEndpoint that `admits` has refused, once it would admit it."""
         self._informer = informer
-        self._on_open = on_open
+        self._on_admitted = on_open
         self._waits: dict[Key, _Wait] = {}
-        self._queued: dict[str, dict[Key, asyncio.Event]] = {}
+        self._queued_events: dict[str, dict[Key, asyncio.Event]] = {}
         """An event for each queued change that new Pods must wait for, by namespace ("" for a cluster-scoped
         object) and key. It is set once the change is applied.
         """
-        self._running: dict[Key, asyncio.Event] = {}
+        self._running_events: dict[Key, asyncio.Event] = {}
 
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
         """Record a change if new Pods must wait for it: that of a NetworkPolicy or ClusterNetworkPolicy, or
@@ -56,42 +58,47 @@ class PolicyBarrier:
         is_relabelled = isinstance(old, Namespace) and (not new or new.metadata.labels != old.metadata.labels)
         is_policy = isinstance(changed, NetworkPolicy | ClusterNetworkPolicy)
         if changed is not None and (is_relabelled or is_policy):
-            self._queued.setdefault(changed.namespace, {}).setdefault(changed.key, asyncio.Event())
+            self._queued_events.setdefault(changed.namespace, {}).setdefault(changed.key, asyncio.Event())
 
     @contextmanager
     def applying(self, key: Key) -> Iterator[None]:
-        """Wrap the application of the object `key`. When the block ends, also by an error, new Pods no longer
-        wait for that object's queued change.
+        """Wrap the code that applies a change of the object `key`, and then wake the new Pods that wait for
+        it.
 
-        A policy that fails counts as applied, because it still isolates its Pods.
+        Each queued change that affects policies has an asyncio.Event, which is set when the block ends. It is
+        set after an error too, because a policy that fails still isolates its Pods.
         """
-        queued = self._queued.get(key.namespace, {})
-        if key not in queued:
+        events = self._queued_events.get(key.namespace, {})
+        if key not in events:  # no Pod has to wait for this change
             yield
             return
 
-        # The event leaves `_queued`, so that a further change of this object gets a new one.
-        self._running[key] = queued.pop(key)
-        if not queued:
-            del self._queued[key.namespace]
+        # The event leaves `_queued_events`, so that a further change of this object gets a new one.
+        self._running_events[key] = events.pop(key)
+        if not events:
+            del self._queued_events[key.namespace]
         try:
             yield
         finally:
-            self._running.pop(key).set()
+            self._running_events.pop(key).set()
 
     def admits(self, endpoint: NetworkEndpoint) -> bool:
-        """Return whether the Pod may be connected now. The first call for a NetworkEndpoint always returns
-        False, and begins the wait for the policies.
+        """Return whether the endpoint's Pod may be connected, because the node enforces all older network
+        policies.
+
+        The first call for an endpoint starts a task that waits for those policies, and returns False.
         """
         key = endpoint.key
         uid = endpoint.metadata.uid
         wait = self._waits.get(key)
-        if wait is None or wait.uid != uid:
+        if wait is None or wait.uid != uid:  # another uid is that of an earlier endpoint with this name
             self.forget(key)
             wait = _Wait(uid)
             self._waits[key] = wait
-            wait.task = asyncio.create_task(self._wait(key, wait), name=f"NetworkPolicies for {key}")
-        return wait.task is None
+            wait.task = asyncio.create_task(
+                self._wait_for_policies(key, wait), name=f"NetworkPolicies for {key}"
+            )
+        return wait.task is None  # the task clears this field when it is done
 
     def forget(self, key: Key) -> None:
         wait = self._waits.pop(key, None)
@@ -114,14 +121,19 @@ class PolicyBarrier:
         cause = wait.error or "changes of them, or of Namespaces, have not reached it yet"
         return f"the node cannot enforce the NetworkPolicies of namespace {key.namespace} yet: {cause}"
 
-    async def _wait(self, key: Key, wait: _Wait) -> None:
-        """Wait until the node enforces all policies that exist now, and then let the Pod in."""
+    async def _wait_for_policies(self, key: Key, wait: _Wait) -> None:
+        """Wait until the node enforces all network policies that exist now for a new Pod, and then allow the
+        Pod to be connected.
+
+        `key` is the Pod's NetworkEndpoint. `wait` is where other methods read this task's progress and last
+        error.
+        """
         # A watch may lag, so first bring the informer cache up to date with the API server.
         delay = _RETRIES.first_s
         while True:
             try:
                 await self._informer.catch_up(NetworkPolicy, key.namespace)
-                await self._informer.catch_up(ClusterNetworkPolicy, "")
+                await self._informer.catch_up(ClusterNetworkPolicy, _CLUSTER_SCOPED)
                 break
             except Exception as error:  # nothing awaits this task, so a defect must be logged here too
                 wait.error = str(error)
@@ -134,20 +146,20 @@ class PolicyBarrier:
                 delay = _RETRIES.after(delay)
 
         # Then wait until what the cache has is in the BPF maps.
-        await self._applied(key.namespace)
+        await self._wait_until_applied(key.namespace)
         objects = self._informer.objects
         if objects.inside(NetworkPolicy, key.namespace) or any(objects.keys(ClusterNetworkPolicy)):
-            await self._informer.wait_watching(Namespace)  # they may select Namespaces
-            await self._applied("")  # Namespaces and ClusterNetworkPolicies
+            await self._informer.wait_watching(Namespace)  # policies may select Namespaces by label
+            await self._wait_until_applied(_CLUSTER_SCOPED)  # Namespaces and ClusterNetworkPolicies
 
-        wait.task = None
-        self._on_open(key)
+        wait.task = None  # `admits` returns True from now on
+        self._on_admitted(key)  # the reconciler tries again to connect the Pod
 
-    async def _applied(self, namespace: str) -> None:
+    async def _wait_until_applied(self, namespace: str) -> None:
         """Wait until the changes that are now queued or running for a namespace are applied.
 
         Later changes are not waited for, so steady churn does not keep a Pod waiting.
         """
-        running = (event for key, event in self._running.items() if key.namespace == namespace)
-        for event in (*running, *self._queued.get(namespace, {}).values()):
+        running = (event for key, event in self._running_events.items() if key.namespace == namespace)
+        for event in (*running, *self._queued_events.get(namespace, {}).values()):
             await event.wait()

@@ -76,7 +76,7 @@ the BPF maps.
 The node watches labelled and unlabelled attachments separately. When the controller adds the label to one
 that an earlier release made, the attachment seems deleted until it arrives in the other watch.
 """
-_NAMESPACES: Final = Key("Namespace", "")
+_ALL_NAMESPACES_KEY: Final = Key("Namespace", "")
 """The queue key that stands for the set of all namespaces' names."""
 
 
@@ -92,22 +92,23 @@ class NodeReconciler:
         domain: str = CLUSTER_DOMAIN,
         tenancy: Tenancy = TRUSTING,
     ) -> None:
-        """Prepare the loop. `name` is the name of this machine's Node, which decides which Pods' interfaces
-        are local.
+        """Prepare the loop that applies the store's objects to `node`.
 
-        If `node` is None, `run` only fills the informer cache until `attach` is called. The remaining
-        arguments are passed to ClusterView.
+        `name` is the name of this machine's Node, which decides which Pods' interfaces are local. If `node`
+        is None, `run` only fills the informer cache until `attach` is called. With `only_used`, it watches
+        only the VPCs that this node's Pods can reach. That and the remaining arguments are passed to
+        ClusterView.
         """
         self._store = store
         self._name = name
         self._service_cidr = service_cidr
-        self._only_used = only_used
+        self._watches_only_used_vpcs = only_used
         self._domain = domain
         self.tenancy = tenancy
 
         selectors = watch_scope.selectors(name) if only_used else None
         self._informer = Informer(store, (*view_builder.KINDS, NetworkEndpoint), self._on_change, selectors)
-        self._scope = watch_scope.WatchScope(
+        self._watch_scope = watch_scope.WatchScope(
             self._informer.objects, name, carries_default=service_cidr is not None
         )
 
@@ -116,7 +117,7 @@ class NodeReconciler:
         """Whether changed objects are added to the work queue. It is False until the first view is being
         built, because that view includes all earlier changes.
         """
-        self._selection = WatchUpdater(self._informer, self._scope, self._queue)
+        self._selection = WatchUpdater(self._informer, self._watch_scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
 
@@ -155,15 +156,18 @@ class NodeReconciler:
         return self._informer
 
     async def run(self) -> None:
-        """Watch and reconcile until cancelled."""
+        """Fill the informer cache, do a first full resync of the node, and then apply changes until
+        cancelled.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._informer.run())
             await self._informer.wait_synced()
-            if self._only_used and not self._attached.is_set():
+            if self._watches_only_used_vpcs and not self._attached.is_set():
+                # Use the wait for the node to list the objects of the VPCs that its Pods use.
                 await self._selection.complete()
             self._listed.set()
 
-            # During a handover, another daemon has the node until here.
+            # During an upgrade, the previous daemon controls the node until `attach` is called.
             await self._attached.wait()
             await self._sync()
 
@@ -221,23 +225,29 @@ class NodeReconciler:
         yield from self._queue.families()
 
     def _on_change(self, old: Resource | None, new: Resource | None) -> None:
+        """Handle an informer event: tell the components that track changes, and queue the affected objects.
+
+        `old` is None for a creation, and `new` for a deletion.
+        """
         if only_usage_differs(old, new):
-            return
+            return  # the node does not need the counts of used and free addresses
         self.on_change(old, new)
-        self._scope.on_change(old, new)
+        self._watch_scope.on_change(old, new)
         if not self._is_queueing:
-            return
+            return  # the initial resync will read this change from the cache
 
         self._tenancy_changes.on_change(old, new)
         self.policy_barrier.on_change(old, new)
         if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
             self._record_deletion(old)
-        for pod in self._pods_to_identify(old, new):
+        for pod in self._pods_with_stale_identity(old, new):
             self._node.identities.update(self._identity(pod))
         self._queue_affected(old, new)
 
-    def _pods_to_identify(self, old: Resource | None, new: Resource | None) -> list[res.Pod]:
-        """Return the Pods whose labels or access may differ after a change."""
+    def _pods_with_stale_identity(self, old: Resource | None, new: Resource | None) -> list[res.Pod]:
+        """Return the Pods whose labels, or whose permission to use their Subnet, may differ after
+        a change.
+        """
         if isinstance(new, res.Pod):
             return [new]
 
@@ -256,11 +266,11 @@ class NodeReconciler:
             self._deleted.setdefault(key, {}).setdefault(old.key.kind, old.metadata.uid)
 
     def _queue_affected(self, old: Resource | None, new: Resource | None) -> None:
-        """Queue the changed object, and those whose place in the view depends on it."""
+        """Add the changed object to the work queue, together with the objects that depend on it."""
         changed = new or old
         match changed:
             case res.NetworkInterface():
-                self._queue.add(_pod_of(changed))
+                self._queue.add(_pod_of(changed))  # an interface is applied together with its Pod
             case res.Subnet() if old is None:
                 self._queue.add(changed.key)
                 # Each kind has its own watch, so Pods may have arrived before their Subnet.
@@ -269,22 +279,28 @@ class NodeReconciler:
                 for pod in self._informer.objects.referring(res.Pod, changed):
                     self._queue.add(pod.key)
             case res.Namespace() if old is None or new is None:
-                self._queue.add(_NAMESPACES)
+                self._queue.add(_ALL_NAMESPACES_KEY)
                 self._queue.add(changed.key)
             case res.ServiceNATAttachment() if new is None and self._may_be_relabelled(changed):
-                # It may return at once through another watch, so its removal waits.
+                # An attachment that gets a VPC label moves to another watch, and only seems deleted. Give it
+                # time to arrive there.
                 asyncio.get_running_loop().call_later(_RELABEL_S, self._queue.add, changed.key)
             case Resource():
                 self._queue.add(changed.key)
 
     def _may_be_relabelled(self, gone: res.ServiceNATAttachment) -> bool:
-        return self._only_used and gone.spec.node_name != self._name and VPC_LABEL not in gone.metadata.labels
+        return (
+            self._watches_only_used_vpcs
+            and gone.spec.node_name != self._name
+            and VPC_LABEL not in gone.metadata.labels
+        )
 
     def _empty_view(self) -> ClusterView:
+        """Return a model of the cluster that has this node's settings, but none of the store's objects."""
         view = ClusterView(
             node=self._name,
             service_cidr=self._service_cidr,
-            only_used=self._only_used,
+            only_used=self._watches_only_used_vpcs,
             domain=self._domain,
             tenancy=self.tenancy,
         )
@@ -293,18 +309,21 @@ class NodeReconciler:
         return view
 
     async def _first_view(self) -> ClusterView:
-        if self._only_used:
-            await self._selection.complete()
+        """Build the node's first model of the cluster from the informer cache, and start to queue changes."""
+        if self._watches_only_used_vpcs:
+            await self._selection.complete()  # starts the watches for the VPCs that the node uses
         self._is_queueing = True
         while True:
             view = self._empty_view()
             await view_builder.fill(view, self._informer.objects)
-            # A change during `fill` may have required more watches.
-            if not self._only_used or not await self._selection.complete():
+            # A change during `fill` may require more watches. If `complete` has added any, build again.
+            if not self._watches_only_used_vpcs or not await self._selection.complete():
                 return view
 
     async def _sync(self) -> None:
-        """Do the initial resync, before single changes are applied."""
+        """Do the initial resync: apply all cached objects to the node at once, and keep running Pods
+        connected.
+        """
         self._node.view = await self._first_view()
 
         # Pods that an earlier daemon has connected must be known before the resync, or it would detach them.
@@ -317,16 +336,16 @@ class NodeReconciler:
                         self._add_nic(endpoint, nic)
 
         for pod in self._informer.objects.all(res.Pod):
-            await self._reserve(pod.key, pod)
+            await self._reserve_own_ports(pod.key, pod)
         await self._compare("connect the interfaces of Pods")
         self._synced.set()
 
     async def _repair(self) -> None:
         while True:
             await asyncio.sleep(_REPAIR_S)
-            if self._only_used:
+            if self._watches_only_used_vpcs:
                 await self._selection.review()
-            await self._restore()  # the resync needs the link
+            await self._restore()  # first, because the resync needs the link to the host
             await self._compare("resync maps and filters")
 
     async def _keep_restoring(self) -> None:
@@ -335,6 +354,7 @@ class NodeReconciler:
             await self._restore()
 
     async def _restore(self) -> None:
+        """Restore the firewall rules and routes that another process has removed, and log the outcome."""
         try:
             restored = await self._node.restore()
             self._restore_problem = ""
@@ -364,14 +384,18 @@ class NodeReconciler:
             log.error("%s: %s", what, error)
 
     async def _work(self) -> None:
+        """Apply the objects in the work queue, one at a time, until cancelled. One that fails is retried
+        later.
+        """
         while True:
-            await checkpoint()
+            await checkpoint()  # lets other tasks run, even if the queue is never empty
             key = await self._queue.take()
             try:
+                # A changed Namespace, Vpc or Subnet may change which Services are allowed, so queue those.
                 await self._tenancy_changes.recheck(key)
                 with self.policy_barrier.applying(key):
                     await self._apply(key)
-            except _NotYet as error:
+            except _NotYet as error:  # a dependency has not arrived, which is no error
                 log.debug("%s: %s", key, error)
                 self._queue.failed(key)
             except (PlaneError, StoreError, OSError) as error:
@@ -386,32 +410,45 @@ class NodeReconciler:
                 self._queue.done(key)
 
     async def _apply(self, key: Key) -> None:
+        """Apply the cached version of the object `key` to the node, or its deletion if the cache has none."""
         objects = self._informer.objects
-        resource = objects.at(key) if key != _NAMESPACES else None
-        if key.kind == res.Pod.__name__:
-            await self._reserve(key, resource)
-
-        if key == _NAMESPACES:
+        if key == _ALL_NAMESPACES_KEY:  # names no object: it is queued when a Namespace comes or goes
             self._node.set_namespaces(view_builder.namespaces(objects))
-        elif self._only_used and resource is not None and await self._selection.must_wait(resource):
             return
-        elif key.kind == NetworkEndpoint.__name__:
+
+        resource = objects.at(key)
+        if key.kind == res.Pod.__name__:
+            # Ports that the Pod listens on must not be redirected as other Pods' health probes.
+            await self._reserve_own_ports(key, resource)
+
+        # The object may need those of a VPC that the node does not watch yet. `must_wait` then starts those
+        # watches, and queues the key again once their objects are applied.
+        if (
+            self._watches_only_used_vpcs
+            and resource is not None
+            and await self._selection.must_wait(resource)
+        ):
+            return
+
+        if key.kind == NetworkEndpoint.__name__:
             await self._connect(key, resource)
         else:
-            await self._apply_kinds(key, resource)
+            await self._update_view(key, resource)
 
-    async def _apply_kinds(self, key: Key, resource: Resource | None) -> None:
-        """Update the view, and with it the node, for the resource `key`: add, replace or remove the model
-        objects that are derived from it. `resource` is its current version, or None if it was deleted.
+    async def _update_view(self, key: Key, resource: Resource | None) -> None:
+        """Convert the API resource `key` into the node's model objects, and add, replace or remove those.
+
+        `resource` is its current version, or None if it was deleted.
         """
         if resource is not None and self._is_gone(resource):
-            return
+            return  # it was deleted meanwhile, which has queued the key again
 
         objects = self._informer.objects
         view = self._node.view
         name = (key.namespace, key.name) if key.namespace else key.name
 
-        # A Pod's key also stands for its NetworkInterface. A kind derives one model object from a source.
+        # Each entry of KINDS converts one type of resource (`kind.resource`) into one type of model object
+        # (`kind.item`). A Pod's key also stands for its NetworkInterface.
         sources = {key.kind: resource}
         if key.kind == res.Pod.__name__:
             sources["NetworkInterface"] = next(iter(objects.referring(res.NetworkInterface, key)), None)
@@ -426,10 +463,10 @@ class NodeReconciler:
             is_replaced = (
                 deleted_uid is not None and source is not None and source.metadata.uid != deleted_uid
             )
-            known = view.all(kind.item).get(name)
-            if is_replaced and known:
+            in_view = view.all(kind.item).get(name)
+            if is_replaced and in_view:
                 with postponed(PlaneError, errors):
-                    await self._remove(known)
+                    await self._remove(in_view)
 
         for kind in kinds:
             source = sources[kind.resource.__name__]
@@ -437,11 +474,11 @@ class NodeReconciler:
                 continue  # the earlier version stays until the controller decides about this one
             with postponed(PlaneError, errors):
                 wanted = None if source is None else kind.make(source, objects, view)
-                known = view.all(kind.item).get(name)
+                in_view = view.all(kind.item).get(name)
                 if source is not None and wanted:
                     await self._put(wanted, source)
-                elif known:
-                    await self._remove(known)
+                elif in_view:
+                    await self._remove(in_view)
 
         if errors:
             raise errors[0]
@@ -477,12 +514,12 @@ class NodeReconciler:
         return nullcontext()
 
     async def _free_id(self, item: Named, source: Resource) -> bool:
-        """If `item` is a Vpc or Subnet whose id still belongs to a deleted object in the view, remove that
-        object.
+        """Make the numeric id of a Vpc or Subnet available to `item`, and return whether `item` may be
+        applied.
 
-        Return whether `item` may be added to the view. It may not if its resource `source` is itself being
-        deleted and another object has the id. Raises _NotYet while the other object is in the informer cache
-        and is not being deleted.
+        Ids are reused, so the node may still have a deleted object with this id, which is then removed.
+        Return False if the id is taken and `source`, the API resource of `item`, is itself being deleted.
+        Raises _NotYet while the informer cache does not show the other object's deletion.
         """
         holder: Vpc | Subnet | None = None
         if isinstance(item, Vpc):
@@ -511,7 +548,7 @@ class NodeReconciler:
         objects = self._informer.objects
         for other_key, other_nic in self._nics.items():
             if other_key != key and other_nic.tenant == nic.tenant and objects.at(other_key):
-                return
+                return  # this node has another Pod in the same Subnet
 
         view = self._node.view
         subnet = view.subnet_by_vni[nic.tenant.subnet_id]
@@ -521,12 +558,15 @@ class NodeReconciler:
             current: Resource | None
             try:
                 current = await self._store.get(kind, applied.name)
-            except Refused:  # the role of an earlier release may only list and watch
+            except Refused:  # the RBAC role of an earlier release may only list and watch
                 current = objects.get(kind, applied.name)
             if current is None or current.metadata.uid != applied.uid:
                 raise _NotYet(f"{kind.__name__} {applied.name} was created again, which is not applied yet")
 
-    async def _reserve(self, key: Key, pod: Resource | None) -> None:
+    async def _reserve_own_ports(self, key: Key, pod: Resource | None) -> None:
+        """Keep the ports of a local Pod outside of VPCs from being redirected as health probes of a VPC Pod
+        with the same address. Release them once the Pod has ended or is gone.
+        """
         targets = _own_ports(pod) if isinstance(pod, res.Pod) and pod.spec.node_name == self._name else set()
         if targets or key in self._reserving:
             self._reserving.add(key)
@@ -583,6 +623,9 @@ class NodeReconciler:
         self._nics[endpoint.key] = nic
 
     def _identity(self, pod: res.Pod) -> PodIdentity:
+        """Return what services learn about this Pod as their client. It is a RevokedPod if the Pod's
+        namespace may no longer use its Subnet.
+        """
         # The node applies the rule itself, so that a revocation needs no controller.
         objects = self._informer.objects
         refusal = into_subnet(objects, namespace_of(objects, pod), pod.subnet, self.tenancy)
@@ -634,6 +677,7 @@ class NodeReconciler:
 
         pod = self._owner(endpoint)
         tenant = view.tenant(subnet)
+        # The annotation maps the ports that the kubelet's health probes call to the application's ports.
         ports = probe_ports.read(
             pod.metadata.annotation(probe_ports.ANNOTATION), probe_ports.ports_of(tenant.vpc_id)
         )
@@ -659,7 +703,9 @@ def _without_conflicts(nics: Iterable[Nic]) -> Iterator[Nic]:
 
 
 def _own_ports(pod: res.Pod) -> set[tuple[IPv4Address, int]]:
-    """Return (address, port) for each port of an ordinary Pod that lies in the range of probe ports."""
+    """Return (address, port) for each port that a Pod outside of VPCs uses within the range that juneau
+    redirects for the health probes of VPC Pods. Declared TCP ports count, and those of probes and hooks.
+    """
     if pod.subnet != DEFAULT_SUBNET or pod.spec.host_network or pod.has_ended:
         return set()
     containers = *pod.spec.init_containers, *pod.spec.containers

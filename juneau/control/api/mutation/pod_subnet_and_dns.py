@@ -38,14 +38,16 @@ _MAX_SEARCH_CHARACTERS: Final = 2048
 CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
 _NO_PROXY: Final = ("no_proxy", "NO_PROXY")
 _ADDRESS_LIST: Final = re.compile(r"(,[0-9.]+)+")
-_MIRROR: Final = "kubernetes.io/config.mirror"
+_MIRROR_POD_ANNOTATION: Final = "kubernetes.io/config.mirror"
 
 
 def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
-    """Return the Pod as it should be created. A Pod outside juneau's Vpcs gets at most the annotation that
-    names its namespace's Subnet.
+    """Return a new Pod with what its Subnet adds: DNS settings, and the environment variables and files of
+    the Subnet's services.
+
+    A Pod outside juneau's Vpcs gets at most the annotation that names its namespace's Subnet.
     """
-    if pod.spec.host_network or _MIRROR in pod.metadata.annotations:
+    if pod.spec.host_network or _MIRROR_POD_ANNOTATION in pod.metadata.annotations:
         return pod
 
     pod = with_subnet(objects, pod)
@@ -100,11 +102,15 @@ def with_subnet(objects: Objects, pod: Pod) -> Pod:
 
 
 def _with_dns(pod: Pod, subnet: Subnet, domain: str) -> PodSpec:
+    """Return the Pod's spec with the Subnet's DNS server in place of the cluster's, unless the
+    Pod opts out.
+    """
     spec = pod.spec
     server = dns_server(subnet)
     skip = pod.metadata.annotation("dns-inject-skip") == "true" or spec.dns_policy not in CLUSTER_FIRST
     if skip or not server:
         return spec
+    # The policy "None" makes the kubelet use only `dnsConfig`.
     return spec.model_copy(update={"dns_policy": "None", "dns_config": cluster_first(pod, server, domain)})
 
 
@@ -143,12 +149,13 @@ def _unique(values: list[str]) -> list[str]:
 def services_of(objects: Objects, subnet: Subnet, installation: Installation) -> list[InstalledService]:
     """Return the services that are enabled in a Subnet, and whose configuration its Pods can be given."""
     enabled = _enabled(objects, subnet, installation)
+    # A service's address is at a fixed `offset` in the Subnet's CIDR, or else IPAM allocates it.
     usable = []
     for service in enabled:
         if _address(subnet, service):
             usable.append(service)
         elif service.offset is None and not _needs_address(service, enabled):
-            # IPAM will allocate its address, which the Pods' variables and files do not contain.
+            # It has no address yet, but the Pods' variables and files do not contain that address.
             usable.append(service)
     return usable
 
@@ -158,8 +165,9 @@ def missing_address(objects: Objects, pod: Pod, installation: Installation) -> s
 
     The address cannot be added to the Pod's spec later.
     """
+    # IPAM allocates the address of each service that has no fixed offset in the Subnet's CIDR.
     uses_ipam = any(service.offset is None for service in installation.services)
-    if not uses_ipam or _MIRROR in pod.metadata.annotations:
+    if not uses_ipam or _MIRROR_POD_ANNOTATION in pod.metadata.annotations:
         return ""
     subnet = subnet_of(objects, with_subnet(objects, pod))
     if subnet is None:
@@ -181,6 +189,7 @@ def _enabled(objects: Objects, subnet: Subnet, installation: Installation) -> li
 
 
 def _needs_address(service: InstalledService, enabled: list[InstalledService]) -> bool:
+    """Return whether Pods' variables or files contain the service's address, or a proxy's `no_proxy` may."""
     texts = [*service.pod_env.values(), service.pod_file.text if service.pod_file else ""]
     has_proxy = any(other.pod_env.keys() & _NO_PROXY for other in enabled)
     return has_proxy or any("{address}" in text for text in texts)
@@ -228,9 +237,9 @@ def is_injected(variable: EnvVar, ours: Collection[tuple[str, str]]) -> bool:
         return False
 
     actual = variable.value or ""
-    for name, injected in ours:
-        if name == variable.name and actual.startswith(injected):
-            appended = actual.removeprefix(injected)
+    for name, injected_value in ours:
+        if name == variable.name and actual.startswith(injected_value):
+            appended = actual.removeprefix(injected_value)
             if _ADDRESS_LIST.fullmatch(appended):
                 return True
     return False
@@ -243,9 +252,12 @@ def _with_env(spec: PodSpec, env: Mapping[str, str]) -> PodSpec:
     """
 
     def extended(container: Container) -> Container:
-        own = {variable.name.lower() for variable in container.env}
-        added = [EnvVar(name=name, value=value) for name, value in env.items() if name.lower() not in own]
-        if not added or container.name == pod_config_files.WRITER:
+        own_names = {variable.name.lower() for variable in container.env}
+        added = [
+            EnvVar(name=name, value=value) for name, value in env.items() if name.lower() not in own_names
+        ]
+        is_our_init_container = container.name == pod_config_files.WRITER
+        if not added or is_our_init_container:
             return container
         return container.model_copy(update={"env": [*added, *container.env]})
 

@@ -68,7 +68,10 @@ class Workers:
         own: Iterable[str],
         identities: PodIdentities,
     ) -> None:
-        """`own` has the names of the services that run in the daemon's own process."""
+        """Prepare to supervise the processes that run services. None runs before `start`.
+
+        `own` has the names of the services that run in the daemon's own process.
+        """
         self._plane = plane
         self._context = WorkerContext(
             plane, registry, view, self._claim, identities.by_ifindex, [], asyncio.Lock()
@@ -89,7 +92,7 @@ class Workers:
         """The nftables rules that block workers' access to the node, or None if they have not been written.
         """
         self.problems = Problems()
-        self._obstacle = ""
+        self._takeover_obstacle = ""
         self.netns: Path | None = None
         self._cluster_ips: IPv4Network | None = None
         self._named_dns: IPv4Address | None = None
@@ -107,14 +110,19 @@ class Workers:
         is_takeover: bool = False,
         cluster_ips: IPv4Network | None = None,
     ) -> None:
-        """Start the processes. They serve after the first `sync`. What fails is logged, and retried.
+        """Start the worker processes: one for the built-in services, and one or more for each package.
 
-        `earlier` has the workers of a previous `Node`, after their `release`. Their processes go on.
+        They get traffic only after `sync` has sent them the cluster's objects. A process that fails is logged
+        and restarted.
 
-        `is_takeover` says that another daemon serves. That daemon keeps the node if one of our services fails
-        at its start. A slow worker holds back only its own addresses.
+        `earlier` is a previous supervisor, whose running processes are adopted instead of starting new ones.
 
-        `cluster_ips` is a lab's Service CIDR, which workers may reach. It is used only with `settings.netns`.
+        `is_takeover` says that another daemon still serves this node, as in an upgrade. Traffic then moves to
+        each of our workers once it is ready, and stays with that daemon if one of our services fails at its
+        start.
+
+        `cluster_ips` is a Service CIDR that workers may reach. It applies only if they run in the network
+        namespace `settings.netns`, as in a local lab.
         """
         self.netns = settings.netns
         self._cluster_ips = cluster_ips if settings.netns else None
@@ -122,14 +130,14 @@ class Workers:
         for problem in settings.options.problems(packages):
             log.error("%s", problem)
 
-        package = settings.built_in
-        if package is not None:
-            self._owners |= dict.fromkeys(package.names, package.name)
-            config = self._config(package, Shard(), (), settings)
+        built_in_package = settings.built_in
+        if built_in_package is not None:
+            self._owners |= dict.fromkeys(built_in_package.names, built_in_package.name)
+            config = self._config(built_in_package, Shard(), (), settings)
             self.built_in = BuiltInWorker(config, self._context, settings)
             self._add(self.built_in, earlier)
 
-        # The rules come first, because a worker gets a network only if they exist.
+        # The egress firewall rules come first, because a worker gets a network only if they exist.
         if packages:
             try:
                 await self.write_rules()
@@ -141,12 +149,13 @@ class Workers:
                 self._add(Worker(config, self._context, settings.kill_after_s), earlier)
 
         if self._workers:
+            # Once a replaced process is gone, reset the connections that clients still have with it.
             self._plane.handover.on_drained = self._wake_clients
             self._activation = asyncio.create_task(self._activate(is_takeover), name="activate the services")
 
     def _add(self, worker: Worker, earlier: Workers | None) -> None:
-        """Start a worker. It continues with the process of the `earlier` worker of its name, if
-        there is one.
+        """Start and register a worker. If the previous supervisor `earlier` has a worker of the same name,
+        adopt that worker's running process.
         """
         running = None
         if earlier is not None:
@@ -170,7 +179,7 @@ class Workers:
             self.rules = rules
 
     async def _allow_cluster_dns(self) -> None:
-        """Write the rules again if the addresses of the cluster DNS have changed."""
+        """Rewrite the workers' egress firewall rules if the addresses of the cluster DNS have changed."""
         servers = nameservers.candidates(self._context.view(), self._named_dns)
         addresses = {server.address for server in servers}
         if self.rules is None or addresses == self._dns_addresses:
@@ -199,9 +208,10 @@ class Workers:
         packages: Sequence[ServicePackage],
         settings: WorkerSettings,
     ) -> WorkerConfig:
-        """Return the configuration of one worker.
+        """Return the configuration, including the sandbox, of the worker that runs `package` for the VPCs in
+        `shard`.
 
-        `packages` has all packages that have workers of their own.
+        `packages` has all third-party packages, or is empty for the worker of the built-in services.
         """
         directories = {reference.directory for reference in package.references if reference.directory}
         options = settings.options
@@ -210,7 +220,7 @@ class Workers:
         memory_bytes = options.memory[name] << 20 if name in options.memory else settings.memory_bytes
 
         sandbox = Sandbox(
-            egress_rules.FIRST_UID,
+            egress_rules.FIRST_UID,  # a third-party process gets its own uid when it starts
             settings.place,
             tuple(directories),
             settings.readable,
@@ -226,30 +236,39 @@ class Workers:
         )
 
         link_local = tuple(settings.options.addresses.items())
+        # The link parameters and the TAP's descriptors stay empty until a process is started.
         config = WorkerConfig(
             package, sandbox, self._plane.settings, {}, (), settings.reload, shard, link_local
         )
         return config._replace(exports_metrics=options.exports_metrics(package, packages))
 
     async def _activate(self, is_takeover: bool) -> None:
+        """Direct the services' traffic to the workers, once they have the cluster's objects.
+
+        `is_takeover` says that another daemon still serves this node. Raises TakeoverError if it should
+        continue, for example because one of our services has failed.
+        """
         if is_takeover:
-            problem = await self._verify()
+            problem = await self._takeover_problem()
             if problem:
                 raise TakeoverError(f"take over the node: {problem} (the running daemon goes on)")
 
         await self._synced.wait()
         serving = (worker.take_over() if is_takeover else worker.serve() for worker in self._workers)
-        await first_of(asyncio.gather(*serving), self._log_awaited())
+        # The logging never ends by itself: `first_of` cancels it when the wait for all workers is over.
+        await first_of(asyncio.gather(*serving), self._log_not_serving_forever())
+
+        # Remove the previous daemon's BPF map entries for addresses and ports that no worker has taken over.
         self._plane.handover.drop_inherited()
 
-    async def _verify(self) -> str:
+    async def _takeover_problem(self) -> str:
         """Wait for this daemon's services to start during a takeover. Return why they must not replace those
         of the running daemon, such as a failed service, or "" if they may.
         """
         try:
             async with asyncio.timeout(_VERIFY_S):
                 await self._synced.wait()
-                problem = self._obstacle or "; ".join(self.problems.values())
+                problem = self._takeover_obstacle or "; ".join(self.problems.values())
                 if not problem and self.built_in:
                     problem = await self.built_in.verify()
                 if problem:
@@ -259,13 +278,15 @@ class Workers:
 
         # A third-party worker gets a short time to fail. One that is merely slow does not stop the takeover.
         third_party = self.third_party
+        # `sleep_for` is the timeout. It does not count the time in which the process waits for a CPU.
         checks = [first_of(worker.verify(), sleep_for(worker.pid, _WORKERS_S)) for worker in third_party]
         await asyncio.gather(*checks)
 
         regressions = [worker.regression for worker in third_party]
         return "; ".join(filter(None, regressions))
 
-    async def _log_awaited(self) -> None:
+    async def _log_not_serving_forever(self) -> None:
+        """Log why each worker does not serve yet, at growing intervals, until cancelled."""
         delay = _WORKERS_S
         while True:
             await asyncio.sleep(delay)
@@ -286,11 +307,11 @@ class Workers:
             worker.wake_clients()
 
     def _claim(self, package: ServicePackage, names: Iterable[str]) -> frozenset[str]:
-        """Record the package as the owner of those service `names` that it may have, and return them. They
-        replace its earlier names.
+        """Register `package` as the owner of these service names, in place of its earlier ones, and return
+        the names that were granted.
 
-        It may not have a name that has another owner. A third-party package that declares names may have only
-        those.
+        A name is refused if it has another owner, or if a third-party package declares its names and this is
+        not one of them.
         """
         earlier_names = [name for name, owner in self._owners.items() if owner == package.name]
         for name in earlier_names:
@@ -344,7 +365,7 @@ class Workers:
 
         `obstacle` says why this daemon must not replace a running one, or is "" if it may.
         """
-        self._obstacle = obstacle
+        self._takeover_obstacle = obstacle
         self._prune_inherited()
         await self._allow_cluster_dns()  # first, because services resolve names when they start
         await asyncio.gather(*(worker.sync() for worker in self._workers))

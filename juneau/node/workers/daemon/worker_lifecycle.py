@@ -93,8 +93,11 @@ class Worker:
     """One worker, across all its processes. Call `start` once, and `stop` in any case."""
 
     def __init__(self, config: WorkerConfig, context: WorkerContext, kill_after_s: float) -> None:
-        """`config` is the template for the worker's processes: the fields that depend on the TAP are filled
-        in for each. A process is killed after about `kill_after_s` seconds without a heartbeat.
+        """Prepare a worker, which keeps one process running for a package's services. `start` starts the
+        first.
+
+        `config` is the template for the worker's processes: the fields that depend on the TAP are filled in
+        for each. A process is killed after about `kill_after_s` seconds without a heartbeat.
         """
         self.name = config.name
         self.shard = config.shard
@@ -130,7 +133,7 @@ class Worker:
         """The latest process that has waited to replace the serving one."""
         self._is_supervising = True
         self._may_serve = False
-        self._is_late = False
+        self._is_lagging = False
         """Whether `wait_applied` has timed out for a new Pod, and the worker has reported no progress since.
         Further Pods then do not wait.
         """
@@ -185,8 +188,14 @@ class Worker:
             process.session.send_change(packed)
 
     def subnet_changed(self, before: Subnet) -> None:
+        """Update the worker's service addresses after a Subnet was changed or deleted. `before` is its old
+        version.
+
+        A service that was disabled keeps its address for a grace period, so that open requests can finish.
+        """
         self._assignments.subnet_changed(before, keeps_disabled=True)
         if self._may_serve:
+            # The change may allow addresses that could not be granted before.
             self._assignments.retry(before.vni)
 
         after = self._context.view().subnet_by_vni.get(before.vni)
@@ -211,15 +220,17 @@ class Worker:
             process.session.write(("gone", ifindex))
 
     async def wait_applied(self, vpc_id: int) -> None:
-        """Wait until the services have applied the changes sent so far and have started in this VPC, but at
-        most `_NEW_POD_S`. Return at once if the worker has failed, or has made no progress since an earlier
-        wait timed out.
+        """Delay a new Pod of this VPC until the worker's services can answer it.
+
+        Wait until the services have applied the changes sent so far and have started in this VPC, but at most
+        `_NEW_POD_S`. Return at once if the worker has failed, or has made no progress since an earlier wait
+        timed out.
         """
         changes_sent = {process: process.session.sent for process in self._processes}
 
         def has_applied() -> bool:
             if self.serving is None:
-                return bool(self.problem)
+                return bool(self.problem)  # a failed worker is not waited for
             return self.serving.session.has_applied(changes_sent.get(self.serving, 0))
 
         def is_starting() -> bool:
@@ -227,9 +238,10 @@ class Worker:
 
         try:
             async with asyncio.timeout(_NEW_POD_S):
-                await self._until(lambda: self._is_late or (has_applied() and not is_starting()))
+                await self._until(lambda: self._is_lagging or (has_applied() and not is_starting()))
         except TimeoutError:
-            self._is_late = not has_applied()  # one VPC's slow start says nothing about the Pods of others
+            # Later Pods skip the wait if the whole worker lags, but not if only this VPC's start is slow.
+            self._is_lagging = not has_applied()
 
     async def _until(self, condition: Callable[[], object]) -> None:
         while not condition():
@@ -259,6 +271,7 @@ class Worker:
         return rows
 
     async def state(self) -> WorkerState:
+        """Return a snapshot of the worker's health, with the errors that its serving process reports now."""
         package = self._config.package
         process = self.serving or self._latest
         problem = self.problem
@@ -266,7 +279,7 @@ class Worker:
         if self.serving is not None:
             try:
                 rows = await self.ask("status")
-                problem = ""
+                problem = ""  # a process answers, even if its successor has failed
             except NoAnswer as error:
                 problem = str(error)
 
@@ -280,8 +293,8 @@ class Worker:
             self.serving is not None,
             problem,
             process.starts.errors_for_all_vpcs() if process else (),
-            _texts(rows, "error"),
-            _texts(rows, NOT_READY),
+            _column(rows, "error"),
+            _column(rows, NOT_READY),
         )
 
     def _refusals(self) -> dict[tuple[str, str], str]:
@@ -315,7 +328,9 @@ class Worker:
         """Wait until the latest process is ready to serve, or has failed. Return why it must not replace the
         running daemon's worker in a takeover, or "" if it may.
         """
-        await self._until(lambda: self.problem or (self._latest and self._has_outcome(self._latest)))
+        await self._until(
+            lambda: self.problem or (self._latest and self._has_finished_starting(self._latest))
+        )
         return self.regression
 
     @property
@@ -328,6 +343,7 @@ class Worker:
         return self.problem or (self._regression_of(self._latest) if self._latest else "")
 
     def _regression_of(self, process: ProcessHandle) -> str:
+        """Return the errors of the services that fail in `process` but work in its predecessor, or ""."""
         errors = process.starts.needed_for(self._served_ports())
         causes = sorted(errors - {""})  # "" is a start that is still in progress
 
@@ -336,18 +352,19 @@ class Worker:
             named.append(f"and {len(causes) - _MAX_NAMED_ERRORS} more")
         return "; ".join(named)
 
-    def _has_outcome(self, process: ProcessHandle) -> bool:
+    def _has_finished_starting(self, process: ProcessHandle) -> bool:
         """Return whether the process has started or failed wherever its predecessor serves."""
         return process.session.is_ready and "" not in process.starts.needed_for(self._served_ports())
 
     def _served_ports(self) -> Iterator[ServedPort]:
-        """Yield the ports of the serving process, or else those of the running daemon's processes."""
+        """Yield the service ports that work now, and that a new process must therefore serve too."""
         if self.serving is not None:
             for spec in self.serving.requests:
                 if isinstance(spec, ServiceSpec):
                     yield ServedPort(spec.service_id, spec.tenant.vpc_id, spec.addr.proto, spec.addr.port)
             return
 
+        # No process of ours serves yet, so take the ports that the previous daemon has left in the BPF maps.
         view = self._context.view()
         for service_id, key in self._plane.handover.inherited_ports():
             subnet = view.subnet_by_vni.get(key.subnet_id)
@@ -355,25 +372,25 @@ class Worker:
                 yield ServedPort(service_id, view.tenant(subnet).vpc_id, key.proto, key.dst_port)
 
     async def _fails_trial(self) -> bool:
-        """Watch the latest process for `TRIAL_S`, and return whether it fails where its
-        predecessor serves.
+        """Watch the newest process for `TRIAL_S` before it replaces its predecessor. Return True if it exits,
+        or if a service that works in the predecessor fails or is still starting.
         """
         process = self._latest
         if process is None:
             return True
         if process.has_served:
-            return False
+            return False  # it has had traffic already, and needs no trial
 
         def has_failed() -> bool:
             return process is not self._latest or bool(self._regression_of(process))
 
         with suppress(TimeoutError):
             await asyncio.wait_for(self._until(has_failed), TRIAL_S)
-        return has_failed() or not self._has_outcome(process)
+        return has_failed() or not self._has_finished_starting(process)
 
     async def _replace_serving(self, process: ProcessHandle) -> None:
-        """Promote a process that `--reload` has started, as soon as it works wherever the serving
-        one does.
+        """After a reload of the source files, move the traffic to the new `process` as soon as it runs all
+        services that work in the serving one. Give up if it exits or a newer one is started.
         """
         logged_problem = ""
         while process is self._latest and process is not self.serving:
@@ -382,7 +399,7 @@ class Worker:
                 log.error("worker %s: %s (the previous version still serves)", self.name, problem)
                 logged_problem = problem
 
-            has_started = not problem and self._has_outcome(process)
+            has_started = not problem and self._has_finished_starting(process)
             if not has_started or await self._fails_trial():
                 await asyncio.sleep(_POLL_S)
             elif process is not self.serving:  # it is promoted at once if the old one exits during the trial
@@ -425,9 +442,12 @@ class Worker:
         await asyncio.gather(*(process.stop() for process in self._processes if process is not self.serving))
 
     async def _stop_supervising(self) -> None:
+        """Stop restarting processes and assigning addresses to them. The processes themselves
+        keep running.
+        """
         self._may_serve = False
         self._is_supervising = False
-        self.observe(None)
+        self.observe(None)  # ends packet capture
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -450,17 +470,18 @@ class Worker:
         self._assignments.clear()
 
     def _promote(self, process: ProcessHandle) -> None:
-        """Make `process` the serving one: give it the addresses, and let its predecessor drain."""
+        """Direct the services' traffic to `process`, and let its predecessor finish its open connections."""
         predecessor = self.serving
         self.serving = process
         self.problem = ""
         process.has_served = True
 
-        # A process from a previous owner may know Pods that were deleted since.
+        # A process adopted from a previous supervisor may know Pods that were deleted since.
         for ifindex in process.identified - self._context.identities.keys():
             process.session.write(("gone", ifindex))
             process.identify(ifindex, None)
 
+        # It gets addresses only for the service names that its package is granted.
         self._assignments.services = self._context.claim(self._config.package, process.services or ())
         self._move_addresses(process)
 
@@ -468,7 +489,7 @@ class Worker:
             self._in_background(_drain(predecessor))
             return
 
-        # No process is left to finish the earlier connections, so their clients must be told.
+        # No process is left to finish the earlier connections, so `wake_clients` resets them.
         if self.counters["worker.restarts"]:
             log.info("worker %s: its services run again", self.name)
         self.wake_clients()
@@ -497,10 +518,10 @@ class Worker:
         return self._plane.path_of(ifindex)
 
     def on_request(self, process: ProcessHandle, request: Request) -> None:
-        """Apply to the maps that `process` has requested or given up an address or port."""
+        """Update the BPF maps after `process` has bound or released the address or port in `request`."""
         if process is not self.serving or not self._may_serve:
             return  # `_promote` applies the requests that a process has made before
-        if request not in process.requests:
+        if request not in process.requests:  # the process has released it
             self._assignments.unassign(request)
             return
 
@@ -517,12 +538,15 @@ class Worker:
             del process.requests[request]
 
     def on_progress(self, process: ProcessHandle) -> None:
+        """Handle a status report of a process: note whether a starting one has failed or is ready for
+        traffic, and wake the tasks that wait for this worker.
+        """
         if process is self._latest and process is not self.serving:
             if process.problem:
                 self.problem = f"worker {self.name}: {process.problem}"
             elif self._may_serve and process.session.is_ready:
                 self._on_ready(process)
-        self._is_late = False
+        self._is_lagging = False
         self._progress.set()
 
     def _on_ready(self, process: ProcessHandle) -> None:
@@ -534,6 +558,9 @@ class Worker:
             self._in_background(self._replace_serving(process))
 
     def on_exit(self, process: ProcessHandle) -> None:
+        """Forget a process that has exited, but keep its counters. If it was serving and no successor is
+        ready soon, new connections are refused.
+        """
         self._processes.remove(process)
         self._exited_counters = sum_of(self._exited_counters, process.counters)
 
@@ -575,6 +602,9 @@ class Worker:
         task.add_done_callback(self._tasks.discard)
 
     def _own(self, process: ProcessHandle) -> ProcessHandle:
+        """Make `process` this worker's newest one, send it the Pods' identities and the cluster's objects,
+        and return it.
+        """
         process.owner = self
         self._latest = process
         self._processes.append(process)
@@ -623,11 +653,11 @@ class Worker:
             delay_s = RESTARTS.after(delay_s)
 
     async def _until_replaced(self, process: ProcessHandle) -> int | None:
-        """Wait until the process needs a successor, and return its exit status, or None if an earlier daemon
-        started it.
+        """Wait until the process needs a successor: it has exited, or its source files have changed under
+        `--reload`.
 
-        With `--reload`, return 0 for a serving process whose source files have changed. It keeps serving
-        until the next one does.
+        Return its exit status, or None if that is unknown because an earlier daemon started it. For an
+        outdated process that still serves, return 0: it keeps running until its successor is ready.
         """
         await self._until(
             lambda: process is not self._latest or (process.is_outdated and self._config.reload)
@@ -640,12 +670,15 @@ class Worker:
         return await asyncio.shield(process.ended)
 
     async def _start_process(self) -> ProcessHandle:
+        """Start a process with a TAP device, a uid and a memory-limited cgroup of its own."""
         tap = await self._prepare_tap()
 
         # The egress rules recognise a worker by its uid.
         sandbox = self._config.sandbox._replace(uid=egress_rules.uid_of(tap.ifindex))
         config = self._config._replace(sandbox=sandbox)
 
+        # The cgroup is closed here only after a failure. Otherwise `_spawn` passes it to the process's
+        # handle.
         with ExitStack() as resources:
             group = ControlGroup(tap.name)
             resources.callback(group.close)
@@ -653,8 +686,9 @@ class Worker:
             return await self._spawn(config, tap, resources, on_started=group.add)
 
     async def _prepare_tap(self, *preferred: str) -> Tap:
-        """Return the TAP for the next process: the spare one if its device still exists, or else a
-        new one.
+        """Return the TAP for the next process: the spare one if its device still exists, or else a new one.
+
+        `preferred` has the device names to try first.
         """
 
         def make() -> None:
@@ -664,7 +698,7 @@ class Worker:
             self._spare_tap = self._plane.open_worker_tap(name)
 
         if self._spare_tap is None or not name_of(self._spare_tap.ifindex):
-            async with self._context.tap_names:
+            async with self._context.tap_names:  # a lock, so that no two workers choose the same name
                 await in_thread(make)
         assert self._spare_tap is not None
         return self._spare_tap
@@ -694,7 +728,7 @@ class Worker:
             on_started(pid)
 
         process = ProcessHandle(self, child, connection, tap, resources.pop_all())
-        self._spare_tap = None
+        self._spare_tap = None  # the process has it now
         process.session.write(config)
         return process
 
@@ -706,7 +740,7 @@ def _environment(config: WorkerConfig) -> dict[str, str]:
     return env
 
 
-def _texts(rows: list[Any], key: str) -> dict[tuple[str, str], str]:
+def _column(rows: list[Any], key: str) -> dict[tuple[str, str], str]:
     """Return the non-empty values of the column `key`, such as "error", in a worker's status rows, by service
     name and Subnet name.
     """
@@ -715,6 +749,7 @@ def _texts(rows: list[Any], key: str) -> dict[tuple[str, str], str]:
 
 
 async def _drain(process: ProcessHandle) -> None:
+    """Stop a replaced process once it has no open connection, or after `DRAIN_S` at the latest."""
     with suppress(TimeoutError, NoAnswer):
         async with asyncio.timeout(DRAIN_S):
             await asyncio.sleep(IN_FLIGHT_S)

@@ -98,7 +98,10 @@ class ServiceRunner:
     def __init__(
         self, config: WorkerConfig, services: list[VirtualService], channel: asyncio.StreamWriter
     ) -> None:
-        """`channel` is the stream to the node daemon."""
+        """Connect `services` to the TAP device in `config`, through one TCP/IP stack for each VPC.
+
+        `channel` is the stream to the node daemon.
+        """
         loop = asyncio.get_running_loop()
         settings = config.settings
         tap = ReceivedTap(config.tap_fds)
@@ -118,13 +121,14 @@ class ServiceRunner:
             loop,
             lambda: Link(**config.link),
             self._sender.send,
-            lambda vpc_id, ip: None,
+            lambda vpc_id, ip: None,  # no route lookup for connections that a stack opens
             answers_everywhere=config.profile.reads_default_tap,
         )
 
         # The services, and their view of the cluster
         self._maps = _RemoteMaps(self._tell)
         self.registry = self._new_registry(config)
+        # Services that cannot be spread over several workers get the default shard, which has all VPCs.
         shard = Shard() if why_one_worker(services) else config.shard
         self.host = ServiceHost(
             self.registry,
@@ -135,7 +139,7 @@ class ServiceRunner:
         )
         self.host.on_settled = self._report
         self.host._sweeper.collect_garbage = gc.collect
-        self.replica = ViewReplica(self.host, self.stacks, self._followed)
+        self.replica = ViewReplica(self.host, self.stacks, self._on_changes_applied)
 
         # Packets in
         self._dispatcher = Dispatcher(
@@ -156,6 +160,7 @@ class ServiceRunner:
         return Registry(self._maps, self.stacks.get)
 
     async def run(self, beat: Heartbeat, until: Awaitable[object]) -> None:
+        """Apply the cluster's changes and send heartbeats until `until` completes. Then stop the services."""
         contain_exits(asyncio.get_running_loop())
         beating = asyncio.create_task(beat.run())
         with python_gc_tuning.rare_collections():
@@ -172,7 +177,7 @@ class ServiceRunner:
         self._reported_starts: dict[tuple[int, int], NotRunning] = {}
         self.replica.restart_count()
         for task in self._answering:
-            task.cancel()
+            task.cancel()  # these answer requests of the previous daemon
 
         self._tell(("services", self._names))
         vips, ports = self.registry.bound()
@@ -190,7 +195,7 @@ class ServiceRunner:
             await checkpoint()
         return False
 
-    def _followed(self, count: int) -> None:
+    def _on_changes_applied(self, count: int) -> None:
         self._changes_applied = count
         self._report()
 
@@ -200,23 +205,24 @@ class ServiceRunner:
         self._tell(("followed", self._changes_applied))
 
     def _report_starts(self) -> None:
-        """Report in which VPCs a service has begun to start, has failed, or runs by now.
+        """Tell the daemon what has changed in the set of services that are still starting, or have failed, in
+        a VPC.
 
         The daemon does not wait for the start of a built-in service, so it is told only of its failure.
         """
-        starts = {
+        not_running = {
             (start.service_id, start.vpc_id): start
             for start in self.host._not_running()
-            if start.service_id >= FIRST_FOREIGN_ID or start.error
+            if start.service_id >= FIRST_FOREIGN_ID or start.error  # third-party, or failed
         }
 
-        # New ones first, or the daemon could take the moment between two starts for the end of all.
-        for key, start in starts.items():
+        # Additions go before removals. Otherwise the daemon could see an empty set, and think that all run.
+        for key, start in not_running.items():
             if self._reported_starts.get(key) != start:
                 self._tell(("start", *key, start.error[:200], list(start.other_ports)))
-        for key in self._reported_starts.keys() - starts.keys():
-            self._tell(("start", *key, None, []))
-        self._reported_starts = starts
+        for key in self._reported_starts.keys() - not_running.keys():
+            self._tell(("start", *key, None, []))  # None removes the entry
+        self._reported_starts = not_running
 
     def _tell(self, report: Report) -> None:
         self._send(messages.packed_json(report))
@@ -233,15 +239,17 @@ class ServiceRunner:
         return self.replica.view
 
     async def handle(self, message: Command) -> None:
+        """Carry out one command of the node daemon, or queue a change of the cluster's objects."""
         match message:
             # Read the TAP only after this message. Until then BPF may drop our replies, because during a
             # worker's outage its addresses point to the default TAP.
             case ("serve",):
                 self._reader.start(asyncio.get_running_loop())
             case "observe", is_wanted:
-                self._observe(self._see if is_wanted else None)
+                self._observe(self._capture_packet if is_wanted else None)
             case "ask", number, what, arguments:
-                task = asyncio.create_task(self._answer(number, what, *arguments))  # changes do not wait
+                # A task answers, so that a long response does not delay the next messages.
+                task = asyncio.create_task(self._answer(number, what, *arguments))
                 self._answering.add(task)
                 task.add_done_callback(self._answering.discard)
             case "nameservers", texts:
@@ -273,7 +281,7 @@ class ServiceRunner:
         for _, stack in self.stacks:
             stack.observe(observer)
 
-    def _see(
+    def _capture_packet(
         self, direction: Direction, pieces: tuple[Buffer, ...], path: Path, now: Micros, reason: str | None
     ) -> None:
         """Send a packet to the captures in the node daemon, or count it as missed if the daemon reads too
@@ -327,7 +335,8 @@ class ServiceRunner:
         self._tell(("answer", number, None))  # the end of the response
 
     def _answers(self) -> Mapping[str, Callable[..., Any]]:
-        node: Any = self
+        """Return the handlers of the daemon's diagnostic requests, by request name. Each returns rows."""
+        node: Any = self  # `connections` expects a Node, and this object has the attributes that it reads
         return {
             "status": self.host.rows,
             "counters": self._counter_rows,
@@ -363,12 +372,18 @@ def report_problem(channel: socket.socket, error: Exception) -> int:
 def run_program(
     main: Callable[[WorkerConfig, socket.socket, Heartbeat], int], channel_fd: str, beat_fd: str
 ) -> NoReturn:
+    """Run a service process: read its configuration from the node daemon, call `main`, and exit with its
+    result.
+
+    `channel_fd` and `beat_fd` are command-line arguments: the inherited descriptors for the daemon's messages
+    and for the heartbeat.
+    """
     # Ctrl-C is for the program in the foreground. Blocked, because servers may install a handler for it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     channel = socket.socket(fileno=int(channel_fd))
     try:
         config = messages.read_config(channel)
-    except EOFError:
+    except EOFError:  # the daemon has closed the channel
         os._exit(_FAILED)
     status = main(config, channel, Heartbeat(int(beat_fd)))
     process_exit.end(status)
