@@ -20,6 +20,7 @@ async def hello(request):
 
 
 async def count(request):
+    """Answer with the size of the request's body, without keeping the body in memory."""
     size = 0
     try:
         async for data in request.content.iter_chunked(2**16):
@@ -30,10 +31,11 @@ async def count(request):
 
 
 async def echo(request):
+    """Accept a WebSocket, and send each text message back."""
     socket = web.WebSocketResponse()
     try:
         await socket.prepare(request)
-    except ValueError:  # for a key that is not ASCII
+    except ValueError:  # aiohttp raises it for a Sec-WebSocket-Key that is not ASCII
         raise web.HTTPBadRequest from None
     async for message in socket:
         if message.type is WSMsgType.TEXT:
@@ -51,6 +53,7 @@ class AiohttpApp(VirtualService):
     offset = 3
 
     async def serve(self, vpc):
+        """Start the web server for one VPC. It keeps running after this method returns."""
         runner = web.AppRunner(create_app())  # one for each VPC
         await runner.setup()
         await web.TCPSite(runner, port=80).start()

@@ -29,6 +29,7 @@ async def lifespan(receive, send):
 
 
 async def hello(scope, receive, send):
+    """Read an HTTP request, and answer with the client's address, the method and the size of the body."""
     size = 0
     more_body = True
     while more_body:

@@ -37,6 +37,7 @@ async def copy(reader, writer):
 
 
 async def tcp(request):
+    """Relay a client's TCP connection to its destination. If either side fails, reset the other."""
     # Connect before accepting, so that the client gets the server's refusal.
     try:
         from_server, to_server = await asyncio.open_connection(*request.destination)
@@ -61,7 +62,7 @@ async def tcp(request):
 
 
 def reset(writer):
-    """After a FIN, the server would take half an upload for a whole one."""
+    """Close a connection with a RST. After a FIN, the server would take half an upload for a whole one."""
     if not writer.is_closing():
         no_linger = struct.pack("ii", 1, 0)
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
@@ -89,13 +90,14 @@ class Mapping:
         self.flows[destination].refuse("unreachable")
 
     def receive(self):
+        """Read one datagram from a server and pass it to the client. Drop it if its host was never called."""
         try:
             data, sender = self.socket.recvfrom(65_536)
-        except OSError:
+        except OSError:  # an ICMP error for an earlier datagram may be queued
             self.pass_on_error()
             return
 
-        if flow := self.flows.get(sender[:2]):
+        if flow := self.flows.get(sender[:2]):  # host and port; an IPv6 address has two more fields
             flow.send(data)
             return
 
@@ -106,13 +108,15 @@ class Mapping:
                 return
 
     def pass_on_error(self):
+        """Take one ICMP error from the socket's error queue, if any, and report it to the client."""
         with suppress(BlockingIOError):
+            # The error is in the ancillary data (up to 256 bytes). The failed payload is not needed.
             _, ancillary, _, destination = self.socket.recvmsg(0, 256, socket.MSG_ERRQUEUE)
             [(_, _, extended_error)] = ancillary
             (code,) = struct.unpack_from("I", extended_error)  # sock_extended_err begins with the errno
 
             flow = self.flows.get(destination[:2])
-            if flow and code != errno.EMSGSIZE:
+            if flow and code != errno.EMSGSIZE:  # one oversized datagram is no reason to end the flow
                 flow.refuse(reason(code))
 
     def close(self):
@@ -123,13 +127,17 @@ class Mapping:
 mappings = {}  # by source
 
 
-async def udp(flow):  # it is cancelled when the flow is idle
+async def udp(flow):
+    """Relay a client's datagrams to one destination, through the socket that all flows of its port share.
+
+    The stack cancels this task when the flow has been idle for `UDP_IDLE_S`.
+    """
     if flow.source not in mappings:
         mappings[flow.source] = Mapping(flow.source)
     mapping = mappings[flow.source]
     mapping.flows[flow.destination] = flow
 
-    # Each lookup has a new port, so DNS would otherwise displace quiet flows.
+    # End DNS flows early. Each lookup has a new port, so they would fill the flow table and displace others.
     is_dns = flow.destination[1] == 53
     idle_s = 10 if is_dns else None
     try:
@@ -147,9 +155,12 @@ async def udp(flow):  # it is cancelled when the flow is idle
 
 
 async def main():
-    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))  # each connection and mapping takes one
-    limits = Limits(udp_sockets=min(files // 2, 16_384))
+    """Run the proxy until SIGTERM."""
+    # Each TCP connection and UDP mapping takes a file descriptor. Allow as many as possible, and leave at
+    # least half of them for TCP.
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    limits = Limits(udp_sockets=min(max_files // 2, 16_384))
 
     async with open_stack("192.0.2.2", "fd00::2", fd=open_tun("tun0"), limits=limits) as stack:
         forwarder = stack.forward(tcp=tcp, udp=udp, udp_idle_s=UDP_IDLE_S)

@@ -17,7 +17,7 @@ from juneau.tunnel import Resolver, through
 
 
 async def ask(postgres_url, redis_url, websocket_url):
-    """Nothing here knows of the tunnel."""
+    """Query each of the three servers and print its answer. This is ordinary code, unaware of the tunnel."""
     database = await asyncpg.connect(postgres_url)
     query = "SELECT host(inet_client_addr()), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
     address, has_tls = await database.fetchrow(query)

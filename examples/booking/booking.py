@@ -48,7 +48,10 @@ async def create_booking(booking: Booking, request: Request):
 
 
 async def book(client, guest, idempotency_key=None):
-    """Retry until the booking is confirmed. Without a key, a request whose response was lost books twice."""
+    """Book a guest, and retry until the API confirms it.
+
+    Without an idempotency key, a request whose response was lost books the guest twice.
+    """
     body = {"guest": guest, "idempotency_key": idempotency_key}
     while True:
         with contextlib.suppress(httpx.TransportError):

@@ -19,7 +19,7 @@ def programs():
 
 @contextlib.contextmanager
 def running():
-    """Yield the port. The user `postgres` needs no password."""
+    """Run a temporary PostgreSQL server, and yield its port. The user `postgres` needs no password."""
     with tempfile.TemporaryDirectory() as data, socket.socket() as reserved:
         # A bound socket that does not listen keeps the port free for the server.
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -40,7 +40,7 @@ def running():
                 wait_until_ready(server, port)
                 yield port
             finally:
-                server.send_signal(signal.SIGINT)
+                server.send_signal(signal.SIGINT)  # a "fast shutdown", which does not wait for clients
 
 
 def wait_until_ready(server, port):

@@ -32,7 +32,7 @@ def postgres():
 
 
 def sql(port, statement):
-    """Run a statement directly, outside the simulated network."""
+    """Run an SQL statement directly, outside the simulated network, and return its rows."""
 
     async def fetch():
         connection = await asyncpg.connect(host="127.0.0.1", port=port, user="postgres", ssl=False)
@@ -55,10 +55,15 @@ async def book_all(with_keys):
 
 
 def check(port, schedule, *, with_keys):
-    """Book each guest under these faults. Return the virtual time at the end, and the table's rows."""
+    """Book all guests while the faults in `schedule` occur, and assert that each is booked exactly once.
+
+    `port` is that of the real PostgreSQL. Return the virtual time at the end, and the table's rows.
+    """
     sql(port, "TRUNCATE bookings RESTART IDENTITY")
     with Network(seed=1, date=DATE) as net:
-        db = net.real_server("db", port, port=5432, pace_s=0)  # no request here waits for a timer
+        # The simulated host "db" relays to PostgreSQL. No query waits for a timer of that server, so virtual
+        # time need not be slowed down for it (`pace_s=0`).
+        db = net.real_server("db", port, port=5432, pace_s=0)
         api, client = net.host("api", boot=serve), net.host("client")
         net.link(api, [client, db], delay_ms=20)
         net.inject(schedule)

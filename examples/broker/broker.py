@@ -35,6 +35,7 @@ class Broker(VirtualService):
     pod_env = {"BROKER_URL": "http://broker.juneau.{domain}"}
 
     async def serve(self, vpc):
+        """Run the broker's HTTP server for one VPC, until this task is cancelled."""
         # Callers share this session, so it keeps no cookies. Bodies pass through as they are.
         timeout = ClientTimeout(connect=30, sock_read=300)
         async with ClientSession(
@@ -56,6 +57,7 @@ class Broker(VirtualService):
                 await runner.cleanup()
 
     async def handle(self, session, request):
+        """Forward a Pod's request to the API with that Pod's key added, and stream the response back."""
         pod = request.get_extra_info("pod")
         if pod is None:
             raise web.HTTPForbidden(text="the caller is unknown\n")
@@ -82,7 +84,7 @@ class Broker(VirtualService):
         async with reply:
             response = web.StreamResponse(status=reply.status)
             for name, value in passed_on(reply.headers):
-                if key in value:
+                if key in value:  # the API may echo the key, which the Pod must never see
                     continue
                 # Location and Link must lead to the broker, because the next call needs the key too.
                 response.headers.add(name, value.replace(f"{origin}/", f"http://{request.host}/"))
@@ -94,6 +96,7 @@ class Broker(VirtualService):
 
 
 def passed_on(headers):
+    """Yield the headers to forward: all but `DROPPED_HEADERS` and those that `Connection` names."""
     one_hop = re.split(r"[,\s]+", ",".join(headers.getall("Connection", ())).lower())
     for name, value in headers.items():
         if name.lower() not in one_hop and not DROPPED_HEADERS.fullmatch(name.lower().replace("_", "-")):

@@ -32,11 +32,14 @@ def get(address):
 
 
 def resolve(address, name):
+    """Ask the DNS server at `address` for the IPv4 addresses of `name`. Return them as text,
+    or "NXDOMAIN".
+    """
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.settimeout(60)
         sock.sendto(build_query(names.encode(name), Type.A), address)
         reply = sock.recv(512)
-    if reply[3] & 0xF == NXDOMAIN:
+    if reply[3] & 0xF == NXDOMAIN:  # these four bits of the header are the response code
         return "NXDOMAIN"
     return " ".join(str(IPv4Address(record.data)) for record in records_of(reply, Type.A))
 
@@ -48,7 +51,10 @@ def expect(vpc, question, answer, expected):
 
 
 def check(vpc, local):
-    """`local`: the address on this machine for each address in the VPC."""
+    """Check that the Pod of `vpc` is greeted with that VPC's name, and resolves only that VPC's Service.
+
+    `local` maps each address in the VPC to the address on this machine that is relayed to it.
+    """
     hello = get(local["10.80.0.3:8080/tcp"])
     expect(vpc, "GET http://10.80.0.3:8080/", hello, f"hello 10.80.0.10, this is hello of {vpc} ")
     for owner, ip in CLUSTER_IPS.items():
@@ -58,7 +64,9 @@ def check(vpc, local):
 
 
 async def without_a_lab():
+    """Run the demo inside this process: start hello and DNS in two VPCs, and check the answers in each."""
     node = LocalNode([load_service(HELLO), DnsService(resolv_conf=os.devnull)])
+    # Each VPC gets one Pod, and one Kubernetes Service for DNS to resolve.
     relays = {vpc: Relay(node.add_vpc(vpc, pod=vpc, consume=True)) for vpc in CLUSTER_IPS}
     for vpc, ip in CLUSTER_IPS.items():
         node.view.put(Service("default", f"web-{vpc}", vpc, IPv4Address(ip)))
@@ -71,7 +79,7 @@ async def without_a_lab():
             sock = listen(target.proto, 0)
             relay.add(sock, target)
             local[str(target)] = sock.getsockname()
-        await asyncio.to_thread(check, vpc, local)
+        await asyncio.to_thread(check, vpc, local)  # its sockets block, and this loop must answer them
         await relay.close()
 
     await node.close()
@@ -79,10 +87,12 @@ async def without_a_lab():
 
 
 def main():
+    """Run the demo in a lab (a local cluster of network namespaces) if possible, or else in this process."""
     missing_tools = [f"no {tool}" for tool in ("ip", "curl", "dig") if not shutil.which(tool)]
     missing = missing_for_labs() or ", ".join(missing_tools)
     if not missing:
         lab = ["lab", "run", "-f", HERE, "--service", HELLO, "--", HERE / "check.sh"]
+        # This replaces the process, so it does not return.
         os.execv(sys.executable, [sys.executable, "-P", "-m", "juneau.cli.main", *lab])
 
     if os.environ.get("JUNEAU_REQUIRE_ALL") == "1":

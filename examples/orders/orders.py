@@ -36,6 +36,7 @@ class Orders(VpcService, connects_to_pods=False, start_timeout_s=20):
         self.share_of_pool = asyncio.Semaphore(2)
 
     async def handle_tcp(self, reader, writer):
+        """Send the client the next order number of its VPC, and report whether the database works."""
         try:
             async with asyncio.timeout(5), self.share_of_pool:
                 number = await self.pool.fetchval(NEXT, self.vpc.storage_key)

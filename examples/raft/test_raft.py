@@ -61,21 +61,31 @@ class Cluster:
         self.log_class = log_class
         self.numbers = itertools.count()
         self.answers = defaultdict(set)
-        """The commands for each FAIL_REASON."""
+        """The appended items, by the result that PySyncObj has reported (a FAIL_REASON, such as SUCCESS)."""
         self.lists = {}
-        """Of each host, as its latest start has it."""
-        self.all_lists = []
+        """Each host's copy of the replicated list since its latest boot, by host name."""
+        self.lists_of_all_boots = []  # pairs of host name and list, also from before a crash
         self.lost = None
-        """What each host lacked when `recover` ended. A command that is confirmed later has had no time."""
+        """The confirmed items that each host lacked when `recover` ended. Items that are confirmed later do
+        not count, because they have had no time to spread.
+        """
         for name in HOSTS:
             net.host(name, boot=partial(self.serve, name))
 
     async def serve(self, name):
-        """The program of a host. After a crash it has only its journal."""
-        await asyncio.sleep(1 - self.net.now)  # PySyncObj would busy-wait until the monotonic clock says 1
-        log = self.log_class(name, self.folder)
-        self.lists[name] = log.items
-        self.all_lists.append((name, log.items))
+        """Run one Raft node, which appends a unique item to the replicated list twice a second.
+
+        The host `name` runs this at each boot. After a crash, the node has only its journal file.
+        """
+        # Start no earlier than at second 1 of the virtual clock: PySyncObj would busy-wait until then. At a
+        # later boot the delay is negative, so there is no wait.
+        await asyncio.sleep(1 - self.net.now)
+        replica = self.log_class(name, self.folder)
+
+        # The test looks for lost items in each host's current list. It compares the order of items also with
+        # the lists from before a crash.
+        self.lists[name] = replica.items
+        self.lists_of_all_boots.append((name, replica.items))
 
         next_write_at = 0
         try:
@@ -83,26 +93,34 @@ class Cluster:
                 if next_write_at <= self.net.now < FAULTS_END:
                     next_write_at = self.net.now + 0.5
                     item = f"{name}{next(self.numbers)}"
-                    log.append(item, callback=partial(self.on_answer, item))
-                log.doTick()
+                    replica.append(item, callback=partial(self.on_answer, item))
+                replica.doTick()  # runs PySyncObj's I/O and timers, in place of its own thread
                 await asyncio.sleep(TICK)
         finally:
-            log.destroy()
+            replica.destroy()
 
     def on_answer(self, item, result, error):
         self.answers[error].add(item)
 
     def missing(self):
+        """Return the confirmed items that each host lacks, by host name. Hosts that lack none
+        are left out.
+        """
         confirmed = self.answers[FAIL_REASON.SUCCESS]
         return {name: lost for name, items in self.lists.items() if (lost := sorted(confirmed - {*items}))}
 
     async def recover(self):
-        """Wait until every host has caught up. Meanwhile, all must apply the same commands in one order."""
+        """Wait until the faults are over and every host has all confirmed items, or the time for that is up.
+
+        Each second, assert that of any two copies of the list, one is a prefix of the other.
+        """
         while self.net.now <= FAULTS_END or (self.missing() and self.net.now < FAULTS_END + RECOVERY):
             await asyncio.sleep(1)
-            for (one, ours), (other, theirs) in itertools.combinations(self.all_lists, 2):
-                both = min(len(ours), len(theirs))
-                assert ours[:both] == theirs[:both], f"{one} and {other} have applied different commands"
+            for (one, ours), (other, theirs) in itertools.combinations(self.lists_of_all_boots, 2):
+                common_length = min(len(ours), len(theirs))
+                assert ours[:common_length] == theirs[:common_length], (
+                    f"{one} and {other} have applied different commands"
+                )
         self.lost = self.missing()
 
 

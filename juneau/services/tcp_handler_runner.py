@@ -36,14 +36,14 @@ class ConnectionLimiter:
     def __init__(self, limits: TcpLimits, events: Counter[str]) -> None:
         self.limits = limits
         self.events = events
-        self._held = 0
+        self._total = 0
         self._per_client: dict[str, int] = {}
 
     def enter(self, client: str) -> bool:
         """Count a new connection of the Pod at `client` and return True, or return False if a limit is
         reached. The server calls this before TLS begins.
         """
-        if self._held >= self.limits.connections:
+        if self._total >= self.limits.connections:
             self.events["tcp.refused_connections"] += 1
             return False
         if self._per_client.get(client, 0) >= self.limits.connections_per_client:
@@ -58,11 +58,11 @@ class ConnectionLimiter:
         """Count a connection of the Pod at `client`, or a handler that outlives its connection, without
         checking the limits. It counts until `leave` is called.
         """
-        self._held += 1
+        self._total += 1
         self._per_client[client] = self._per_client.get(client, 0) + 1
 
     def leave(self, client: str) -> None:
-        self._held -= 1
+        self._total -= 1
         remaining = self._per_client.pop(client) - 1
         if remaining:
             self._per_client[client] = remaining
@@ -83,6 +83,12 @@ class StreamBinding(ConnectionLimiter):
         reporter: ErrorReporter,
         context: Context | None = None,
     ) -> None:
+        """Prepare to run `handle(reader, writer)` for each connection, and start the idle checks.
+
+        `limit` is the buffer limit of each StreamReader, in bytes; `limits` caps the number of connections
+        and their idle time. `events` has the counters for metrics, and `reporter` logs the handlers' errors.
+        Each handler's task is created in `context`.
+        """
         super().__init__(limits, events)
         self.handle = handle
         self.context = context
@@ -112,7 +118,7 @@ class StreamBinding(ConnectionLimiter):
         """
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._aborted.cancel()
+        self._aborted.cancel()  # wakes `wait_for_handlers`
 
         tasks = self._tasks()
         for connection in list(self.connections):
@@ -156,14 +162,14 @@ class Connection(StreamProtocol):
 
     def __init__(self, binding: StreamBinding, loop: asyncio.AbstractEventLoop) -> None:
         reader = StreamReader(binding.limit, loop)
-        super().__init__(reader, None, loop)
-        self.serve(reader)
+        super().__init__(reader, None, loop)  # no callback, because `started` runs the handler
+        self.serve(reader)  # marks this as the server's side, and keeps `reader` alive
 
         self._binding = binding
         self.transport: Any = None
-        self.task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None  # runs the handler
         self.client_ip = ""
-        self.lost = False
+        self.lost = False  # whether `connection_lost` was called
         self._handler_ended = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -173,9 +179,11 @@ class Connection(StreamProtocol):
         super().connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Forget the closed connection, or keep it counted for as long as its handler still runs."""
         self.lost = True
         if exc is not None and _is_quota_reset(exc):
-            # reported here, because the handler may have returned already
+            # The stack has reset the connection because the handler wrote too much without `drain`. Report
+            # that here, because the handler may have returned already.
             self._failed(f"handler failed: {exc}")
 
         if self._handler_ended or self.task is None or self.task.done():
@@ -200,12 +208,14 @@ class Connection(StreamProtocol):
         return self._idle_checks
 
     def started(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Start the service's handler for this new connection, in a task of its own."""
         serve = self._serve(reader, writer)
         context = self._binding.context
         if context is None:
             self.task = self._loop.create_task(serve, name=_TASK_NAME)
         else:
-            # Not the argument `context`: the loop chooses the VPC's task factory by the caller's context.
+            # `create_task(context=...)` would not do: the loop chooses the VPC's task factory by the context
+            # in which `create_task` is called.
             self.task = context.run(self._loop.create_task, serve, name=_TASK_NAME)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -226,11 +236,14 @@ class Connection(StreamProtocol):
             writer.close()
         finally:
             self._handler_ended = True  # `task.done()` is still False here
-            if self.lost:  # `connection_lost` has left this to us
+            # If the connection ended first, `connection_lost` has kept the handler counted towards the
+            # connection limits. Release that count now.
+            if self.lost:
                 self._binding.leave(self.client_ip)
                 self._binding.ended(self)
 
     def _on_error(self, error: BaseException) -> None:
+        """Report a handler's exception as its failure, unless the loss of the connection has caused it."""
         if self.lost and isinstance(error, (ConnectionError, EOFError)):
             self._binding.events["tcp.client_gone"] += 1  # caused by the Pod, not by the handler
             return

@@ -21,9 +21,12 @@ GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 
 @pytest.mark.parametrize("name", ["Hello", "handle"])
 async def test_the_example_answers_each_vpc_with_its_name(name):
+    """examples/hello.py works as a class, which declares its port, and as a function, which is given one."""
     service = load_service(f"{HELLO}:{name}", tcp_ports=() if name == "Hello" else (8080,))
     async with node(service) as n:
         one, two = [await n.fetch(GET, 8080, vpc=vpc) for vpc in (1, 2)]
+
+    # Each body ends with the VPC's name, and the ids of the VPC and the Subnet.
     assert one.partition(b"\r\n\r\n")[2] == f"hello {POD_IP}, this is hello of a (1/100)\n".encode()
     assert two.partition(b"\r\n\r\n")[2] == f"hello {POD_IP}, this is hello of b (2/200)\n".encode()
     assert one.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -31,12 +34,14 @@ async def test_the_example_answers_each_vpc_with_its_name(name):
 
 @pytest.mark.parametrize("offload", [False, True])
 async def test_echo_of_3_megabytes(offload):
+    """The data comes back intact, with and without checksum and segmentation offload."""
+
     async def handle(reader, writer):
         while data := await reader.read(65536):
             writer.write(data)
             await writer.drain()
 
-    data = hashlib.shake_256(b"seed").digest(3_000_000)
+    data = hashlib.shake_256(b"seed").digest(3_000_000)  # pseudo-random, and the same in each run
     async with node(FunctionService(handle, tcp_ports=(7,)), offload=offload) as n:
         reader, writer = await n.connect(7)
 
@@ -51,7 +56,7 @@ async def test_echo_of_3_megabytes(offload):
 
 
 async def test_a_bad_handler_does_not_affect_other_connections():
-    """One handler raises, one never returns, one writes without `drain`."""
+    """A client is served while one handler raises, one never returns, and one writes without `drain`."""
 
     async def handle(reader, writer):
         match (await reader.readline()).strip():
@@ -76,7 +81,7 @@ async def test_a_bad_handler_does_not_affect_other_connections():
         with pytest.raises(ConnectionResetError):
             await raising_reader.read()
         assert len(await flooded_reader.read()) == 20_000_004  # 200 writes of 100,000 bytes, and "fine"
-        assert count(n, "tcp.handler_errors", "t") == 1
+        assert count(n, "tcp.handler_errors", "t") == 1  # only the handler that raised
 
         for writer in (raising_writer, hanging_writer, flooded_writer):
             writer.close()
@@ -89,7 +94,7 @@ async def test_a_connection_above_the_quota_of_unsent_data_is_reset():
 
     async def handle(reader, writer):
         if await reader.readline() == b"flood\n":
-            for _ in range(300):
+            for _ in range(300):  # 300 MB; one client may have half of the default quota of 256 MiB
                 writer.write(block)
             with suppress(OSError):
                 await writer.drain()
@@ -106,6 +111,7 @@ async def test_a_connection_above_the_quota_of_unsent_data_is_reset():
         with pytest.raises(ConnectionResetError):
             await reader.read()
         assert count(n, "tcp.handler_errors", "t") == 1
+        # The service's stack in VPC 1 has counted the reset.
         assert n.wires[1].service.stack.counters.snapshot()["tcp.unsent_quota"] == 1
         writer.close()
 
@@ -138,6 +144,7 @@ async def test_connections_above_the_limit_are_reset_and_to_unbound_ports_refuse
     service = FunctionService(handle, name="t", tcp_ports=(7,))
     service.tcp_limits = TcpLimits(connections=1)
     async with node(service) as n:
+        # The first connection uses up the limit of one. Nothing listens at port 8.
         first_reader, first_writer = await n.connect(7)
         second_reader, second_writer = await n.connect(7)
         with pytest.raises(ConnectionResetError):
@@ -155,7 +162,7 @@ async def test_connections_above_the_limit_are_reset_and_to_unbound_ports_refuse
 
 
 async def test_connections_count_before_their_tls_handshake():
-    """A silent client takes 300 KiB for each connection that waits for its TLS handshake."""
+    """The limit applies before the handshake, because each connection that waits for one takes 300 KiB."""
 
     async def handle(reader, writer):
         raise AssertionError("no client speaks TLS")
@@ -165,12 +172,14 @@ async def test_connections_count_before_their_tls_handshake():
         limits = TcpLimits(connections_per_client=2)
         await n.registry.listen_tcp(spec(443), handle, limits=limits, name="t", ssl=tls)
 
+        # One Pod connects three times and never begins TLS. The third connection is above its limit.
         clients = [await n.connect(443) for _ in range(3)]
         third_reader, _ = clients[2]
         with pytest.raises(ConnectionResetError):
             await third_reader.read()
         assert count(n, "tcp.refused_per_client", "t") == 1
 
+        # Ending the first connection makes room for a new one, so there is no second refusal.
         _, first_writer = clients[0]
         first_writer.transport.abort()
         await asyncio.sleep(0.01)
@@ -188,12 +197,12 @@ async def test_a_server_opened_with_asyncio_can_start_tls(tmp_path):
     context.load_cert_chain(cert, key)
 
     async def handle(reader, writer):
-        await writer.start_tls(context)  # calls the loop's method
+        await writer.start_tls(context)  # this goes through `loop.start_tls`
         writer.write(b"secret")
         writer.close()
 
     class Upgrades(VirtualService):
-        offset = 3
+        offset = 3  # the service's address is .3 in each Subnet, where `connect` goes
 
         async def serve(self, vpc):
             await asyncio.start_server(handle, port=7)
@@ -209,7 +218,7 @@ async def test_a_server_opened_with_asyncio_can_start_tls(tmp_path):
 
 
 async def test_handlers_get_the_stream_writer_of_the_stack():
-    """Unlike asyncio's, its `start_tls` also works on uvloop."""
+    """Handlers get juneau's StreamWriter, because its `start_tls`, unlike asyncio's, also works on uvloop."""
 
     async def handle(reader, writer):
         seen.append(type(writer).__module__)

@@ -87,12 +87,13 @@ def desired_bindings(
         subnets = view.subnets.values()
 
     for subnet in subnets:
+        # Skip VPCs that no Pod of this node can reach, and Subnets that the service does not want.
         vpc = view.vpcs.get(subnet.vpc)
         if vpc is None or not view.uses(vpc.name) or not service.applies_to(subnet, vpc):
             continue
 
         vpc_listeners = declared if listeners is None else listeners(vpc.name)
-        names = [
+        listener_ids = [
             ListenerId(service.name, subnet.name, listener.proto, listener.port) for listener in vpc_listeners
         ]
         try:
@@ -102,17 +103,19 @@ def desired_bindings(
             mac = members.mac_of(service, subnet, ip)
         except ValueError as error:
             # A service that has opened no port yet must show the error too.
-            for name in names or [without_port(service.name, subnet.name)]:
+            for name in listener_ids or [without_port(service.name, subnet.name)]:
                 refused[name] = str(error)
             continue
 
+        # Record the service's addresses in this Subnet, even if it has no listener yet.
         vpcs[subnet.name] = vpc.name
         tenant = view.tenant(subnet)
         addresses[subnet.name] = (Vip(tenant, ip, mac),)
         if link_local is not None and link_local not in subnet.cidr:
             addresses[subnet.name] += (Vip(tenant, link_local, mac),)
 
-        for name in names:
+        # Bind each listener at the address in the Subnet, and again at the link-local one.
+        for name in listener_ids:
             addr = VirtualAddr(ip, name.port, name.proto)
             specs[name] = ServiceSpec(members.id_of(service), tenant, addr, mac)
             if link_local is None:

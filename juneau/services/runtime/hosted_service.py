@@ -72,17 +72,19 @@ class Host(Interface):
 
 class HostedService:
     def __init__(self, service: VirtualService, host: Host) -> None:
+        """Set up the records of where `service` runs and what it has opened. Nothing starts yet."""
         self.service = service
         self.service_id = members.id_of(service)
-        self.is_foreign = self.service_id >= FIRST_FOREIGN_ID
+        self.is_foreign = self.service_id >= FIRST_FOREIGN_ID  # third-party, not built in
         self.objects = VpcObjects(service) if isinstance(service, VpcService) else None
-        """It is None if `service` itself serves all VPCs."""
+        """Creates an instance of the service for each VPC. It is None if `service` itself serves all."""
         self.settings = SettingsReader(service.name, service.settings_class, lambda: host.view)
-        # PYTEST_CURRENT_TEST has a test's name and parameters, which may contain the address of a Pod.
+        # Addresses in environment variables count as upstream servers, not as Pods. PYTEST_CURRENT_TEST is
+        # left out: it has a test's parameters, which may contain the address of a Pod.
         self.upstreams = Upstreams(text for name, text in os.environ.items() if name != "PYTEST_CURRENT_TEST")
 
         self.servers: dict[str, OpenServers] = {}
-        """The scopes of the service's code, by VPC name or `ALL_VPCS`."""
+        """The servers and sockets that the service has opened, by VPC name or `ALL_VPCS`."""
         self.cycles: dict[str, LifeCycle] = {}
         """The life cycles that are not stopping, by VPC name or `ALL_VPCS`."""
         self.apps: dict[str, object] = {}
@@ -99,7 +101,7 @@ class HostedService:
         """How often the life cycle for all VPCs has started or failed. Each time, all Subnets need
         an update.
         """
-        self.applied_outcomes = 0
+        self.applied_outcomes = 0  # the value of `outcomes` at the last such update
 
         self._host = host
         self._has_vpc_cycles = self.objects is not None or type(service).serve is not VirtualService.serve
@@ -111,7 +113,7 @@ class HostedService:
 
     @property
     def is_running(self) -> bool:
-        """Whether what all VPCs need has started."""
+        """Whether the part of the service that all VPCs need has started: its `start`, or shared members."""
         if ALL_VPCS in self.cycles:
             return self.cycles[ALL_VPCS].state is State.RUNNING
         if self.objects is None:
@@ -128,23 +130,32 @@ class HostedService:
         return self.cycles[vpc].error if vpc in self.cycles else ""
 
     def not_running(self) -> Iterator[NotRunning]:
-        """Yield an entry for each life cycle that is starting or has failed."""
-        if self.needs_update:  # its ports or errors are not in place yet
+        """Yield an entry for each part of the service, worker-wide or in a VPC, that is starting or failed.
+
+        The worker-wide part has `vpc_id` 0. An empty `error` means that the part is still starting.
+        """
+        # The worker-wide start counts as unfinished until the host has bound its ports or listed its error.
+        if self.needs_update:
             yield NotRunning(self.service_id, vpc_id=0, error="", other_ports=())
 
         for vpc, cycle in self.cycles.items():
             if cycle.state is State.RUNNING:
                 continue
             router = self.servers[vpc].router
-            if router is None:  # the life cycle for all VPCs
+            if router is None:  # only the worker-wide part has no VPC to route to
                 yield NotRunning(self.service_id, vpc_id=0, error=cycle.error, other_ports=())
             else:
+                # The worker-wide ports stay open in this VPC, although its own part is not running.
                 other_ports = tuple((listener.proto, listener.port) for listener in self.listeners(ALL_VPCS))
                 yield NotRunning(self.service_id, router.vpc.vpc_id, cycle.error, other_ports)
 
     def is_starting_at(self, vpc: str, ip: int) -> bool:
-        """Return whether a client of this address should wait for its port to open."""
-        # The start in a VPC follows the start for all VPCs.
+        """Return whether the service has the address `ip` in `vpc`, and is still starting there.
+
+        A client of that address should then wait for its port to open, instead of being refused.
+        """
+        # The service starts first for the whole worker, and then in each VPC. Between the two, the VPC has no
+        # life cycle yet, and the update that creates it is pending.
         cycle = self.cycles.get(vpc if self.is_running else ALL_VPCS)
         is_starting = self.needs_update if cycle is None else cycle.state in (State.WAITING, State.STARTING)
         if not is_starting:
@@ -159,15 +170,16 @@ class HostedService:
     # Listeners and scopes
 
     def listeners(self, vpc: str) -> Collection[Listener]:
-        """Return the listeners that the service declares, and those that its code has opened for this VPC."""
+        """Return the service's listeners in a VPC: the declared ones, and the servers opened at run time."""
         listeners: list[Listener] = []
-        if self.objects is None:  # otherwise the object of each VPC opens the declared ones
+        if self.objects is None:  # an instance per VPC opens its declared ports at run time instead
             listeners += self.service.listeners()
 
-        scopes = [ALL_VPCS] if vpc == ALL_VPCS else [ALL_VPCS, vpc]
-        for scope in scopes:
-            if scope in self.servers:
-                listeners += self.servers[scope].listeners.values()
+        # A server that was opened for all VPCs listens in this one too.
+        vpc_keys = [ALL_VPCS] if vpc == ALL_VPCS else [ALL_VPCS, vpc]
+        for vpc_key in vpc_keys:
+            if vpc_key in self.servers:
+                listeners += self.servers[vpc_key].listeners.values()
         return listeners
 
     def listener(self, vpc: str, proto: Protocol, port: int) -> Listener | None:
@@ -187,15 +199,15 @@ class HostedService:
         return sorted(self.vpcs if vpc == ALL_VPCS else self.subnets.get(vpc, ()))
 
     def servers_in(self, vpc: Vpc) -> OpenServers:
-        """Return the scope of the service's code in a VPC. It is made when it is first needed."""
+        """Return the object that holds the service's servers and sockets in a VPC. Create it at first use."""
         known = self.servers.get(vpc.name)
         if known is not None and known.router is not None and not known.router.vpc.is_same(vpc):
-            self._leave(vpc.name)  # another VPC has the name now
+            self._leave(vpc.name)  # `known` belongs to a deleted VPC with the same name
 
         if vpc.name in self.servers:
             return self.servers[vpc.name]
 
-        # The router decides whether a socket of this code leads to a Pod or to the node's network.
+        # The router decides whether a socket of the service leads to a Pod or to the node's network.
         host = self._host
         stack = cast(AsyncStack, host._registry.stack(vpc.vpc_id))
         link_local = host._link_local.get(self.service.name)
@@ -217,7 +229,10 @@ class HostedService:
         return value
 
     def on_sent_to_node(self, host: object) -> None:
-        """Report it if code outside all VPCs sends to the address of a client. Any thread may call this."""
+        """Report it if a third-party service sends to a client Pod's address from a socket of no VPC.
+
+        Such a packet goes to the node's network, and not to the Pod. Any thread may call this.
+        """
         ip = parse(host)
         if ip is None or not self.is_foreign:
             return
@@ -236,9 +251,10 @@ class HostedService:
         await self.cycles[ALL_VPCS].wait_for_outcome()
 
     def place(self, subnets: Collection[str], desired: DesiredBindings) -> None:
-        """Record in which of `subnets` the service has an address, and start and stop life cycles to match.
+        """Record in which of `subnets` the service has an address, according to `desired`.
 
-        The caller must unbind the listeners that the service has lost.
+        Stop the service in each VPC where it has lost its last address, and start it in each where it has
+        gained its first. The caller must unbind the listeners that the service has lost.
         """
         former_vpcs = {self.vpcs[subnet] for subnet in subnets if subnet in self.vpcs}
         for subnet in subnets:
@@ -246,6 +262,7 @@ class HostedService:
         for subnet in subnets:
             self._hold_addresses(subnet, desired.addresses.get(subnet, ()))
 
+        # The keys of `self.subnets` are the VPCs where the service has an address now.
         vpcs_without_address = former_vpcs - self.subnets.keys()
         for vpc in sorted(vpcs_without_address):
             self._leave(vpc)
@@ -257,6 +274,7 @@ class HostedService:
             elif ALL_VPCS not in self.cycles:
                 self._start_for_worker(partial(SharedMembers, self.objects))
 
+        # The service starts in a VPC only after its worker-wide part is running.
         if self.is_running and self._has_vpc_cycles:
             for vpc in sorted(set(desired.vpcs.values())):
                 self._start_in(self._host.view.vpcs[vpc])
@@ -278,26 +296,30 @@ class HostedService:
         await self.wait_stopped()
 
     def _start_for_worker(self, make_program: Callable[[Leftovers], Program]) -> None:
+        """Start the part of the service that runs once for all VPCs: its `start`, or its shared members.
+
+        `make_program` gets the object that cleans up the tasks and sockets which that part leaves behind.
+        """
         servers = OpenServers(self._host._binder(self, None))
         servers.on_sent_to_node = self.on_sent_to_node
         self.servers[ALL_VPCS] = servers
         self.renew_readiness(ALL_VPCS)
 
-        assert self._host._context is not None  # since the first update
+        assert self._host._context is not None  # the host's first `update` has set it
         program = make_program(Leftovers(servers, self._host._sweeper))
         self._add_cycle(ALL_VPCS, program, self._host._context)
 
     def _start_in(self, vpc: Vpc) -> None:
-        """Start the service's life cycle in a VPC, unless it has one there."""
+        """Start the service in a VPC, unless it was started there already. A life cycle keeps it running."""
         servers = self.servers_in(vpc)  # first, because it ends the cycle of a deleted VPC with this name
         if vpc.name in self.cycles:
             return
 
-        leftovers = Leftovers(servers, self._host._sweeper)
+        leftovers = Leftovers(servers, self._host._sweeper)  # cleans up tasks and sockets after a run
         program: Program
-        if self.objects is not None:
+        if self.objects is not None:  # each VPC gets its own instance of the service
             program = ObjectInVpc(self.objects, vpc, leftovers)
-        else:
+        else:  # one instance serves all VPCs, with a call of `serve` for each
             program = Serve(self.service, vpc, leftovers, has_other_ports=bool(self.listeners(ALL_VPCS)))
         self._add_cycle(vpc.name, program, self._context_of_vpcs())
 
@@ -306,36 +328,47 @@ class HostedService:
         self.cycles[vpc] = LifeCycle(program, context, on_change, predecessor=self._stopping.get(vpc))
 
     def _context_of_vpcs(self) -> Context:
-        """Return a context without a scope, but with the variables that the start for all VPCs has set."""
+        """Return a new `contextvars` context for running the service in a VPC.
+
+        It has the variables that the worker-wide start has set, if there was one.
+        """
         start_context = self.servers[ALL_VPCS].handler_context if ALL_VPCS in self.servers else None
         base = self._host._context if start_context is None else start_context
-        assert base is not None  # since the first update
+        assert base is not None  # the host's first `update` has set it
 
         context = base.copy()
-        context.run(current.set, None)
+        context.run(current.set, None)  # new sockets must not belong to the worker-wide start
         return context
 
     def _leave(self, vpc: str) -> None:
-        """Stop the life cycle of a VPC, or of `ALL_VPCS`, if there is one."""
+        """Begin to stop the service in the VPC named `vpc`, or its worker-wide part for `ALL_VPCS`.
+
+        Do nothing if it does not run there. Stopping goes on in a task, which `wait_stopped` waits for.
+        """
         servers = self.servers.pop(vpc, None)
         if servers is None:
             return
 
-        # At once, because another VPC may get the name before the code has stopped.
+        # Close the VPC's sockets, and forget its web application and its instance of the service. This cannot
+        # wait until the service has stopped: a new VPC may get the same name before that.
         servers.close()
         self.apps.pop(vpc, None)
         if self.objects is not None:
             self.objects.running.pop(vpc, None)
 
+        # The life cycle is the supervisor that runs and restarts the service in this VPC.
         cycle = self.cycles.pop(vpc, None)
         if cycle is not None:
-            # The task is kept until it is done, so that the VPC's next life cycle can wait for it.
-            stopping = cycle.stop(self._users_of(vpc, servers))
+            # Keep the task until it is done, so that a new start under this VPC name can wait for it.
+            stopping = cycle.stop(self._waiter_for_dependents(vpc, servers))
             stopping.add_done_callback(partial(self._on_stopped, vpc))
             self._stopping[vpc] = stopping
 
-    def _users_of(self, vpc: str, servers: OpenServers) -> Callable[[], Awaitable[object]]:
-        """Return a function that waits for the code that must end before this life cycle does."""
+    def _waiter_for_dependents(self, vpc: str, servers: OpenServers) -> Callable[[], Awaitable[object]]:
+        """Return a function that waits for all that must end before the service may stop in `vpc`.
+
+        In one VPC, that is its running handlers. For `ALL_VPCS`, it is the service in each single VPC.
+        """
         if vpc == ALL_VPCS:
             return partial(asyncio.gather, *self._stopping.values(), return_exceptions=True)
         # Not for a server's requests: cancelling `serve` is what tells a web server to finish them.
@@ -349,6 +382,7 @@ class HostedService:
 
     def _set_vpc_of(self, subnet: str, vpc: str) -> None:
         """Record that the service has an address in `subnet` of `vpc`, or none there if `vpc` is ""."""
+        # `vpcs` maps a Subnet to its VPC, and `subnets` a VPC to its Subnets. Both must agree.
         former_vpc = self.vpcs.pop(subnet, "")
         if former_vpc:
             self.subnets[former_vpc].discard(subnet)
@@ -360,9 +394,10 @@ class HostedService:
             self.subnets.setdefault(vpc, set()).add(subnet)
 
     def _hold_addresses(self, subnet: str, vips: tuple[Vip, ...]) -> None:
-        """Let the service's addresses in a Subnet answer while none of its ports is bound.
+        """Keep the service's addresses (`vips`) in a Subnet reachable even while none of its ports is bound.
 
-        Otherwise ARP would fail during a start, and a client would get "No route to host".
+        Otherwise ARP would fail during a start, and a client would get "No route to host". `vips` replaces
+        the addresses that were held before, so an empty tuple releases them.
         """
         held = self._held.get(subnet)
         if held is not None:
@@ -371,6 +406,7 @@ class HostedService:
             del self._held[subnet]
             held.undo.close()
 
+        # This is done only for a third-party service that starts separately in each VPC, or has yet to start.
         may_lack_ports = self._has_vpc_cycles or not self.is_running
         if not (vips and self.is_foreign and may_lack_ports):
             return

@@ -88,7 +88,12 @@ class LifeCycle:
         on_change: Callable[[], None],
         predecessor: asyncio.Future[None] | None = None,
     ) -> None:
-        """Start the program, once `predecessor` is done. Each attempt gets a copy of `context`."""
+        """Start a task that runs `program`, and makes a new attempt whenever it fails.
+
+        The first attempt waits for `predecessor`, the stop of the program that this one replaces. Each
+        attempt gets a copy of `context`. `on_change` is called when an attempt has started, has failed or is
+        slow.
+        """
         self.state = State.WAITING
         self.error = ""
         """Why the last attempt has failed, or that this one is slow. It stays until an attempt has
@@ -105,9 +110,9 @@ class LifeCycle:
         self._failure = ""
         """The error of the current attempt."""
         self._timers: list[asyncio.TimerHandle] = []
-        self._must_end = asyncio.Event()
-        self._skips_backoff = asyncio.Event()
-        self._has_outcome = asyncio.Event()
+        self._must_end = asyncio.Event()  # set to end the current attempt
+        self._skips_backoff = asyncio.Event()  # set to cut short the delay before the next attempt
+        self._has_outcome = asyncio.Event()  # set once an attempt has started, has failed or is slow
 
         self._task = asyncio.create_task(self._run(predecessor), name="life cycle", context=context.copy())
 
@@ -133,7 +138,7 @@ class LifeCycle:
 
         async def finish() -> None:
             await wait_for_users()
-            self._must_end.set()
+            self._must_end.set()  # makes `_task` interrupt the program and clean up
             await self._task
             self.state = State.STOPPED
 
@@ -143,7 +148,10 @@ class LifeCycle:
         return self.state in (State.STOPPING, State.STOPPED)
 
     async def _run(self, predecessor: asyncio.Future[None] | None) -> None:
-        """Make one attempt after another, with a backoff between them, until `stop`."""
+        """Run the program, and restart it with a backoff after each failure, until `stop` is called.
+
+        First wait for `predecessor`, the stop of the program that this one replaces.
+        """
         if predecessor is not None:
             await asyncio.wait([predecessor])
 
@@ -155,12 +163,14 @@ class LifeCycle:
                 await self._program.release(has_failed=bool(self._failure))
                 return
 
-            # An attempt that ends without `stop` has failed. The next one needs its ports.
+            # An attempt that ends without `stop` has failed. Free its ports, which the next one needs, and
+            # then the tasks and connections that it has left behind.
             await self._program.servers.reset()
             self._report(State.FAILED, self._failure)
             await self._program.release(has_failed=True)
             self._program.leftovers.warn_if_piling_up(self._program.step)
 
+            # Sleep before the next attempt. `stop` and `wait_for_outcome` can end the sleep early.
             ran_s = self._loop.time() - began
             delay_s = self._program.backoff.after(delay_s, ran_s)
             with suppress(TimeoutError):
@@ -171,16 +181,17 @@ class LifeCycle:
         """Run the program once, until it fails, exceeds its time to start, or is stopped."""
         program = self._program
         self.state = State.STARTING
-        self._failure = f"{program.step}: it was cancelled"  # unless it starts, or has another error
+        # This is the default message. A successful start clears it, and any other error replaces it.
+        self._failure = f"{program.step}: it was cancelled"
         self._skips_backoff.clear()
-        must_end = asyncio.Event()
+        must_end = asyncio.Event()  # set when the program ends, by the start timeout, or by `stop`
         self._must_end = must_end
 
         self._timers = [self._loop.call_later(SLOW_S, self._on_slow)]
         if program.start_timeout_s is not None:
             self._timers.append(self._loop.call_later(program.start_timeout_s, self._on_timeout))
 
-        # In a task of its own, so that its cancellation and its context variables end with it.
+        # The program gets its own task, so that its cancellation and context variables do not affect ours.
         attempt = asyncio.create_task(self._call_program(), name=program.step, context=self._context.copy())
         attempt.add_done_callback(lambda _: must_end.set())
         self._attempt = attempt
@@ -198,12 +209,13 @@ class LifeCycle:
             log.error("%s: it does not end although it was cancelled", program.step)
 
     async def _call_program(self) -> None:
-        """Run the program in the task of an attempt, and record when it has started and why it has ended."""
+        """Run the program once. Report when it has started, and record a failure if it ends by itself."""
         attempt = asyncio.current_task()
         assert attempt is not None
 
         def is_current() -> bool:
-            # An attempt that we have ended may fail only because its servers are gone.
+            # Once this attempt was told to end, ignore what it reports: it may fail only because we have
+            # closed its servers.
             return attempt is self._attempt and not self._must_end.is_set() and not self._is_stopping()
 
         def started() -> None:
@@ -213,6 +225,7 @@ class LifeCycle:
                 self._program.leftovers.on_started()
                 self._report(State.RUNNING, "")
 
+        # Make libraries that listen in C code, such as grpcio, raise an error: no Pod could reach them.
         native_servers.refuse()
         try:
             await self._program.run(started)
@@ -226,24 +239,29 @@ class LifeCycle:
                 self._record_failure(None, is_cancelled=attempt.cancelling() > 0)
 
     def _record_failure(self, error: BaseException | None, *, is_cancelled: bool = False) -> None:
-        """Note and log why the attempt has ended. Call it while `error` is being handled."""
-        step = self._program.step
+        """Store and log why the program has ended although it was not stopped.
+
+        `error` is the exception that is being handled, or None if the program has returned. `is_cancelled`
+        tells whether its task has a pending request to cancel.
+        """
+        step = self._program.step  # such as "start shop in VPC blue"
         self.error_class = Exception if error is None else type(error)
 
-        # Not `is_cancelled` alone: a TaskGroup that has failed leaves it set in Python 3.11.
+        # Check the error too: in Python 3.11, a TaskGroup that has failed leaves its task marked as
+        # cancelled.
         if is_cancelled and isinstance(error, asyncio.CancelledError | None):
             self._failure = f"{step}: its own code or one of its task groups has cancelled it"
             log.warning("%s (started again soon)", self._failure)
         elif error is None:
             self._failure = f"{step}: {_NO_SERVER}"
             log.error("%s", self._failure)
-        elif isinstance(error, CannotRun):  # its message says all
+        elif isinstance(error, CannotRun):  # its message explains the problem, so log no traceback
             self.error_class = type(error.__cause__ or error)
             self._failure = f"{step}: {error}"
             log.error("%s", self._failure)
         else:
             cause = error
-            while isinstance(cause, BaseExceptionGroup):  # its own text only counts its members
+            while isinstance(cause, BaseExceptionGroup):  # a group's text only counts its members
                 cause = cause.exceptions[0]
             self._failure = f"{step}: {self._program.describe(cause)}"
             log.error(
@@ -260,7 +278,9 @@ class LifeCycle:
         self._report(State.STARTING, problem)
 
     def _on_timeout(self) -> None:
+        """End an attempt that has not started within `start_timeout_s`, and record that as its failure."""
         limit_s = self._program.start_timeout_s
+        # `raise from` sets the cause, so that the failure is classified as a TimeoutError.
         try:
             raise CannotRun(f"cancelled after {limit_s:g} s (see start_timeout_s)") from TimeoutError()
         except CannotRun as error:

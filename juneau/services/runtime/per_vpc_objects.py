@@ -40,30 +40,40 @@ class VpcObjects:
     """Creates the objects of one service, and knows what they share."""
 
     def __init__(self, template: VpcService) -> None:
-        """`template` is the object that was loaded. It describes the service, and serves no VPC."""
+        """Prepare to create an instance of a service for each VPC.
+
+        `template` is the instance that was loaded. The others are modelled on it; it serves no VPC itself.
+        """
         self.template = template
+        # The methods marked `@shared` open resources for all VPCs, such as a pool. While these are open,
+        # `shared_values` has them by name, and `shared_scope` owns their sockets and tasks.
         self.shared_members = shared_members_of(type(template))
         self.shared_values: dict[str, object] = {}
         self.shared_scope: OpenServers | None = None
         self.running: dict[str, VpcService] = {}
         """The object of each VPC that gets `view_changed`, by VPC name."""
-        self._assigned = _assigned_attributes(template)
-        self._reported_tasks: set[str] = set()
+        self._assigned_after_init = _assigned_attributes(template)
+        self._reported_tasks: set[str] = set()  # names of leftover tasks that were warned of already
 
     def create(self, vpc: Vpc | None) -> VpcService:
-        """Return a new object for `vpc`. The one for None opens the shared members."""
-        template = self.template
-        args, kwargs = template._juneau_arguments
-        service = type(template)(*args, **kwargs)
-        service._juneau_constructed = {}  # it would keep the first values alive
+        """Return a new instance of the service for `vpc`, configured like the loaded one (the template).
 
-        # Copies, because a mutable value must not become state that VPCs share.
-        # Where a value refers to the template, its copy refers to the new object.
-        attributes = copy.deepcopy(self._assigned, memo={id(template): service})
+        With None, the instance serves no VPC, and is used only to open the `@shared` members.
+        """
+        template = self.template
+        args, kwargs = template._juneau_arguments  # what the template's constructor was called with
+        service = type(template)(*args, **kwargs)
+        # Only the template needs this snapshot of its initial attributes. Here it would keep them alive.
+        service._juneau_constructed = {}
+
+        # Copy the attributes that were set on the template later, so that VPCs share no mutable value. With
+        # the memo, a reference to the template becomes one to the new instance.
+        attributes = copy.deepcopy(self._assigned_after_init, memo={id(template): service})
         vars(service).update(attributes)
-        service.name = template.name  # a command's options may have changed these two
+        service.name = template.name  # command-line options may have changed these two
         service.offset = template.offset
 
+        # All instances have the same `@shared` resources, and the same access to the host.
         vars(service).update(self.shared_values)
         members.set_context(service, template._juneau_context)
         if vpc is not None:
@@ -72,9 +82,10 @@ class VpcObjects:
         return service
 
     def view_changed(self, vpcs: Collection[Vpc]) -> None:
+        """Tell the service's running instance in each of `vpcs` that the cluster's state has changed."""
         for name in {vpc.name for vpc in vpcs} & self.running.keys():
             service = self.running[name]
-            if self.refresh(service):
+            if self.refresh(service):  # updates `service.vpc`; False if that VPC was deleted
                 try:
                     service.view_changed({service.vpc})
                 except Exception:
@@ -100,7 +111,10 @@ class VpcObjects:
                 own_tasks.move(task, self.shared_scope)
 
     def report_library_tasks(self, servers: OpenServers, step: str) -> None:
-        """Warn, once for each kind, of the tasks of libraries that end with an object."""
+        """Warn of tasks that libraries have left running after the service has stopped in a VPC.
+
+        Each task function is reported only once. `step` begins the message, as in "stop shop in VPC blue".
+        """
         names = set(map(own_tasks.function_name, self._library_tasks(servers)))
         for name in sorted(names - self._reported_tasks):
             log.warning(
@@ -116,22 +130,25 @@ class VpcObjects:
     def _is_own(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task runs a method of the service, or a function of its module or of asyncio."""
         service_class = type(self.template)
-        path = own_tasks.function_name(task).split(".")
-        if any(base.__name__ in path for base in service_class.__mro__):
+        name_parts = own_tasks.function_name(task).split(".")  # such as ["Shop", "refresh"]
+        if any(base.__name__ in name_parts for base in service_class.__mro__):
             return True
-        outermost = getattr(sys.modules.get(service_class.__module__), path[0], None)
-        return inspect.isfunction(outermost) or hasattr(asyncio, path[0])
+        outermost = getattr(sys.modules.get(service_class.__module__), name_parts[0], None)
+        return inspect.isfunction(outermost) or hasattr(asyncio, name_parts[0])
 
 
 def _assigned_attributes(template: VpcService) -> dict[str, object]:
-    """Return the attributes that were assigned to an instance after its constructor, and can be copied."""
-    constructed = template._juneau_constructed
+    """Return deep copies of the attributes that were set on `template` after its constructor returned.
+
+    Each VPC's instance of the service gets these. One that cannot be copied is left out, with a warning.
+    """
+    constructed = template._juneau_constructed  # the attributes as the constructor left them
     assigned = {}
     for name, value in vars(template).items():
-        is_ours = name.startswith("_juneau_") or isinstance(value, ServiceContext)
+        is_set_by_juneau = name.startswith("_juneau_") or isinstance(value, ServiceContext)
         is_cached = isinstance(inspect.getattr_static(type(template), name, None), cached_property)
         is_from_constructor = name in constructed and constructed[name] is value
-        if is_ours or is_cached or is_from_constructor:
+        if is_set_by_juneau or is_cached or is_from_constructor:
             continue
 
         try:
@@ -164,16 +181,22 @@ class SharedMembers(ForWorker):
         self._objects = objects
 
     async def run(self, started: Callable[[], None]) -> None:
+        """Open the service's `@shared` resources, such as a pool, and close them when told to stop.
+
+        `started` is called once all are open.
+        """
         objects = self._objects
-        with self.servers.entered():
-            # An object of no VPC opens the members in turn, so that each can use the earlier ones.
+        with self.servers.entered():  # sockets and tasks created in this block belong to `servers`
+            # An extra instance of the service opens the members in turn. Each result becomes its attribute,
+            # so that later members can use earlier ones.
             owner = objects.create(None)
             async with AsyncExitStack() as opened:
                 for name, member in objects.shared_members.items():
                     self.step = f"open {owner.name}.{name}"
-                    with as_start():
+                    with as_start():  # as in a service's `start`, new sockets reach no Pod
                         vars(owner)[name] = await opened.enter_async_context(member.open(owner))
 
+                # Publish the resources, for the instances that the VPCs will get.
                 objects.shared_values = {name: vars(owner)[name] for name in objects.shared_members}
                 objects.shared_scope = self.servers
                 await self._run_until_stop(started)
@@ -197,6 +220,10 @@ class ObjectInVpc(Program):
     """Each attempt is a new object. It has started when its `start` has returned and a port is open."""
 
     def __init__(self, objects: VpcObjects, vpc: Vpc, leftovers: Leftovers) -> None:
+        """Prepare to run the service in `vpc`, with an instance that `objects` creates for each attempt.
+
+        `leftovers` cleans up the tasks and sockets that an instance leaves behind.
+        """
         self._name = f"{objects.template.name} in VPC {vpc.name}"
         self.servers = leftovers.servers
         self.step = f"start {self._name}"
@@ -204,26 +231,32 @@ class ObjectInVpc(Program):
         self._objects = objects
         self._vpc = vpc
         self.leftovers = leftovers
+
+        # The instance of the current attempt, and how far it has got.
         self._service: VpcService | None = None
         self._is_in_start = True
         self._is_ending = False
         self._has_stopped_cleanly = False
 
     async def run(self, started: Callable[[], None]) -> None:
-        self.step = f"start {self._name}"
+        """Create an instance of the service for this VPC, and run its `start`, `serve` and `stop`.
+
+        `started` is called once clients can be served.
+        """
+        self.step = f"start {self._name}"  # names the current phase in error messages
         self._is_in_start = True
         self._is_ending = False
         self._has_stopped_cleanly = False
-        with self.servers.entered():
+        with self.servers.entered():  # sockets and tasks created in this block belong to this VPC
             service = await self._start(started)
 
-            # `stop` may rely on all that `start` does, so it runs only from here on.
+            # `stop` may rely on all that `start` does, so it is called only if `start` has succeeded.
             self.step = f"serve {self._name}"
             self._is_in_start = False
             try:
                 await self._serve(service, started)
             finally:
-                self._is_ending = True
+                self._is_ending = True  # keeps `interrupt` from cancelling `stop`
                 await self._stop(service)
 
     def interrupt(self, attempt: asyncio.Task[None]) -> None:
@@ -231,22 +264,28 @@ class ObjectInVpc(Program):
             attempt.cancel()
 
     async def _start(self, started: Callable[[], None]) -> VpcService:
+        """Create this VPC's instance of the service, run its `start` method, and return the instance."""
         servers = self.servers
+        # A `start` that runs a server may never return. So once it has opened a port, report the service as
+        # started after a delay, even if `start` is still running.
         servers.opened = lambda: servers.loop.call_later(_ENDLESS_START_S, started)
-        with as_start():
+        with as_start():  # marks new sockets as those of `start`, which by default reach no Pod
             service = self._objects.create(self._vpc)
-            self._service = service
+            self._service = service  # set first, so that `release` finds it if `start` fails
             await service.start()
 
+        # Handlers see the context variables that `start` has set.
         servers.handler_context = copy_context()
         return service
 
     async def _serve(self, service: VpcService, started: Callable[[], None]) -> None:
+        """Open the service's declared ports, run its `serve`, and keep its servers open until cancelled."""
         servers = self.servers
+        # Register the instance for `view_changed`, unless it has lost its VPC while `start` ran.
         if not servers.is_closed and self._objects.refresh(service):
             self._objects.running[self._vpc.name] = service
 
-        # It has started once a port is open: a declared one now, or else the first server of `serve`.
+        # Call `started` once a port is open: a declared one now, or else the first that `serve` opens.
         servers.opened = started
         await asyncio.gather(*map(servers.add, service.listeners()))
         if servers.listeners:
@@ -256,24 +295,34 @@ class ObjectInVpc(Program):
         await keep_servers_open(servers)
 
     async def _stop(self, service: VpcService) -> None:
+        """End the servers and handlers of this VPC's instance of the service, and then call its `stop`."""
+        # The entry may be gone already, or belong to a newer instance.
         if self._objects.running.get(self._vpc.name) is service:
             del self._objects.running[self._vpc.name]
 
         # No handler may run after `stop` has closed what it uses.
         try:
             if self.servers.is_closed:
+                # The service is leaving the VPC: run its web shutdown hooks, and let open requests finish.
                 await self.servers.shutdowns.run()
                 await self.servers.binder.wait_unbound()
             else:
+                # The service has failed and will be restarted: close its ports and reset its connections.
                 await self.servers.reset()
-        finally:  # a failed task group of anyio cancels each wait, until `stop` has left that group
+        finally:
+            # Call `stop` even if the waits above are cancelled. That happens when `start` has entered an
+            # anyio task group that has failed since: it cancels every wait until `stop` exits it.
             await self._call_stop(service)
 
     async def _call_stop(self, service: VpcService) -> None:
-        """Run `stop` in the task of `start`, so that it can leave a task group that `start` has entered."""
+        """Call the service's `stop` with a time limit, and log any failure.
+
+        It runs in the task that ran `start`, so that it can exit a task group that `start` has entered.
+        """
         task = asyncio.current_task()
         assert task is not None
-        while task.uncancel():  # a past cancellation would confuse the timeouts that `stop` uses
+        # Reset the task's count of cancellations to 0. An earlier one would confuse timeouts inside `stop`.
+        while task.uncancel():
             pass
 
         try:
@@ -288,11 +337,17 @@ class ObjectInVpc(Program):
             self._has_stopped_cleanly = True
 
     async def release(self, *, has_failed: bool) -> None:
-        await self.servers.shutdowns.run()  # of the web servers of a `start` that has not returned
+        """Free the tasks and connections that this VPC's instance of the service has left behind."""
+        # If `start` never returned, the shutdown hooks of its web applications have not run yet.
+        await self.servers.shutdowns.run()
+
+        # Tasks of `@shared` resources must survive, because other VPCs use them. Warn of other libraries'
+        # tasks only if `stop` had its chance to end them.
         self._objects.adopt_shared_tasks(self.servers)
         if self._has_stopped_cleanly:
             self._objects.report_library_tasks(self.servers, f"stop {self._name}")
 
+        # A connection that only the ended instance refers to counts as unused, and is closed.
         self.leftovers.discard(self._service)
         self._service = None
         await self.leftovers.free_all(has_failed=has_failed)

@@ -44,7 +44,7 @@ class ForWorker(Program):
         started()
 
         try:
-            with own_tasks.hidden():
+            with own_tasks.hidden():  # or a service that waits for `all_tasks()` would wait for this one
                 await self._told_to_stop.wait()
         finally:
             self._told_to_stop = None
@@ -59,10 +59,13 @@ class ForWorker(Program):
 
 class StartAndStop(ForWorker):
     async def run(self, started: Callable[[], None]) -> None:
+        """Call the service's `start`, report success with `started`, and call its `stop` at shutdown."""
+        # Servers that `start` opens are recorded in `self.servers`. Its outgoing sockets reach no Pod.
         with self.servers.entered(), as_start():
             await self._service.start()
 
-        self.stop_timeout_s = None  # only the end of the process limits `stop`
+        # Once the service has started, its `stop` may take as long as the process lives.
+        self.stop_timeout_s = None
         await self._run_until_stop(started)
 
         try:
@@ -87,22 +90,32 @@ class Serve(Program):
     def __init__(
         self, service: VirtualService, vpc: Vpc, leftovers: Leftovers, *, has_other_ports: bool
     ) -> None:
+        """Prepare to run `service.serve(vpc)`. `leftovers` cleans up tasks and sockets after a failure.
+
+        `has_other_ports` tells whether the service also listens at ports that `serve` does not open.
+        """
         self.servers = leftovers.servers
         self.step = f"serve {service.name} in VPC {vpc.name}"
-        # Beside other ports, a `serve` without a server may be background work that is meant to go on.
+        # The timeout limits the time until `serve` opens a server. With other ports, `serve` may be only
+        # background work that never opens one, so it gets no timeout.
         self.start_timeout_s = None if has_other_ports else members.start_timeout_of(service)
         self._service = service
         self._vpc = vpc
         self.leftovers = leftovers
 
     async def run(self, started: Callable[[], None]) -> None:
+        """Run the service's `serve` for this VPC, and keep the servers that it opens until cancelled."""
+        # The service counts as started as soon as `serve` has opened a port.
         self.servers.opened = started
         try:
+            # Inside this block, asyncio opens servers in the VPC, and not on the node.
             with self.servers.entered():
                 await self._service.serve(self._vpc)
             await keep_servers_open(self.servers)
         finally:
-            if self.servers.is_closed:  # after a failure, `reset` runs them
+            # If the service is leaving the VPC for good, run the shutdown hooks of its web applications. If
+            # it has only failed, the caller runs these hooks before the restart.
+            if self.servers.is_closed:
                 with self.servers.entered():
                     await self.servers.shutdowns.run()
 

@@ -103,8 +103,8 @@ class Binding:
         """The callbacks that free the binding's port, such as the removal of its BPF map entry. They run
         before those of `_undo`, which undo the other steps.
         """
-        self._wait: Callable[[], Awaitable[None]] | None = None
-        self._done: asyncio.Future[None] | None = None
+        self._wait: Callable[[], Awaitable[None]] | None = None  # waits for the cancelled handlers to end
+        self._done: asyncio.Future[None] | None = None  # created when `unregister` begins, done when it ends
 
     @property
     def active(self) -> bool:
@@ -122,11 +122,11 @@ class Binding:
 
         self._done = asyncio.get_running_loop().create_future()
         try:
-            self._registry._release(self)
+            self._registry._release(self)  # frees port and address, and cancels the handlers
             if self._wait is not None:
-                await self._wait()
+                await self._wait()  # for the handlers to end
         finally:
-            self._registry._retire(self)
+            self._registry._retire(self)  # drops the metrics last, as ending handlers still count events
             self._done.set_result(None)
 
     def vacate(self) -> None:
@@ -219,6 +219,10 @@ class Registry:
         name_grants: NameGrants | None = None,
         calls: Calls | None = None,
     ) -> None:
+        """Create an empty registry that writes to the BPF `maps`. `stacks` returns a VPC's stack by its id.
+
+        The keyword arguments are facilities of the node, which `ServiceHost` passes on to the services.
+        """
         self.calls = calls
         self.kernel_dns_cache = kernel_dns_cache
         self.flow_reports = flow_reports or FlowReports()
@@ -230,15 +234,16 @@ class Registry:
         self._bindings: dict[BindingKey, Binding] = {}
         self._programmed: dict[BindingKey, ServiceSpec] = {}
         """The bindings that are, or are about to be, in the packet plane's maps."""
-        self._vips: dict[tuple[int, IPv4Address], _HeldVip] = {}
-        self._gateways: dict[int, Vip] = {}
-        self._in_stack: Counter[tuple[int, IPv4Address]] = Counter()
+        self._vips: dict[tuple[int, IPv4Address], _HeldVip] = {}  # by Subnet id and address
+        self._gateways: dict[int, Vip] = {}  # by Subnet id
+        self._in_stack: Counter[tuple[int, IPv4Address]] = Counter()  # use counts, by VPC id and address
         self._users: Counter[Labels] = Counter()
         """The number of bindings for each pair of tenant (VPC and Subnet) and service name. When the last is
         gone, the pair's metrics are removed, and their counts are added to those of the placeholder tenant
         (0, 0).
         """
 
+        # Link-local addresses, at which several Subnets of one VPC may bind the same port.
         self._shared_addresses: set[IPv4Address] = set()
         self._shared_ports = SharedPorts()
 
@@ -296,7 +301,7 @@ class Registry:
         if held.worker != worker:
             raise AlreadyBound(f"{vip.ip} belongs to {self.owner(*key)} (choose another offset)")
 
-        held.vip = vip
+        held.vip = vip  # an existing entry may have another TAP
         try:
             self._maps.add_vip(vip)
         except Exception as error:
@@ -368,9 +373,11 @@ class Registry:
             )
             binding._streams = streams
 
-            # Undoing cannot wait, so it only cancels the handlers. `unregister` waits for them afterwards.
+            # Undo callbacks cannot await, so this one only cancels the handlers and collects their tasks.
+            # `unregister` then waits for these tasks through `_wait`.
             cancelled: set[asyncio.Task[None]] = set()
             binding._undo.callback(lambda: cancelled.update(streams.abort()))
+            # As the `gate`, `streams` refuses connections above the limits.
             binding.server = await self._listen(
                 binding, stack, streams.protocol, backlog=limits.backlog, gate=streams, extra=info, **options
             )
@@ -437,8 +444,8 @@ class Registry:
             )
             await self._open_udp(binding, stack, lambda: endpoint, unordered=unordered, extra=info, **options)
             binding._undo.callback(endpoint.close)
-            self._program(binding)
-            binding._wait = endpoint.wait
+            self._program(binding)  # adds the BPF map entry, so datagrams arrive from now on
+            binding._wait = endpoint.wait  # lets `unregister` wait for running handlers
         return binding
 
     async def create_datagram_endpoint(
@@ -460,7 +467,7 @@ class Registry:
             pair = await self._open_udp(binding, stack, protocol_factory, extra=info, **options)
             binding.transport, binding.protocol = pair
             binding._undo.callback(binding.transport.close)
-            self._program(binding)
+            self._program(binding)  # adds the BPF map entry, so datagrams arrive from now on
         return binding
 
     async def close(self) -> None:
@@ -489,7 +496,7 @@ class Registry:
             raise AlreadyBound(f"bind {_describe(binding)}: {holder.name} is bound there ({hint})")
 
         self._bindings[key] = binding
-        self._users[_labels(binding)] += 1
+        self._users[_labels(binding)] += 1  # keeps the metrics of this service and tenant
         try:
             stack = self._stacks(spec.tenant.vpc_id)
             vip = Vip(spec.tenant, spec.addr.ip, spec.service_mac)
@@ -505,7 +512,7 @@ class Registry:
         except BaseException as error:
             self._events(binding)["bind_errors"] += 1
             self._release(binding)
-            self._retire(binding)
+            self._retire(binding)  # drops the metrics, unless another binding has them too
             if isinstance(error, Exception) and not isinstance(error, BindError):
                 raise BindError(f"bind {_describe(binding)}: {str(error) or repr(error)}") from error
             raise
@@ -539,8 +546,10 @@ class Registry:
         factory: Callable[[], asyncio.BaseProtocol],
         **options: Any,
     ) -> Awaitable[Any]:
+        """Open the binding's UDP endpoint on the stack. The awaitable returns its transport and protocol."""
         spec = binding.spec
         if self._shared_addresses and spec.addr.ip in self._shared_addresses:
+            # Several Subnets have this link-local address, but the stack allows one endpoint on a port.
             return self._shared_ports.create_datagram_endpoint(stack, spec, binding._undo, factory, **options)
         return stack.create_datagram_endpoint(factory, _local(spec), **options)
 
@@ -620,6 +629,7 @@ class Registry:
         binding._undo_port.close()
 
     def _retire(self, binding: Binding) -> None:
+        """Remove the metrics of the binding's service and tenant, if no other binding has them too."""
         labels = _labels(binding)
         if self._users[labels] <= 0:
             del self._users[labels]
@@ -640,7 +650,7 @@ def _check(spec: ServiceSpec, proto: IpProtocol, handle: object) -> None:
     addr = spec.addr
     tenant = spec.tenant
     mac = spec.service_mac
-    is_group_mac = len(mac) > 0 and mac[0] & 1 == 1
+    is_group_mac = len(mac) > 0 and mac[0] & 1 == 1  # the multicast bit
 
     problems = [
         (not callable(handle), f"handler is {handle!r}, which is not callable"),

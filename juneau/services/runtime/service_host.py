@@ -131,7 +131,7 @@ class _Binder:
         return [ListenerId(name, subnet, listener.proto, listener.port, is_link_local) for subnet in subnets]
 
     def bind(self, listener: Listener) -> Awaitable[str]:
-        """Bind the listener in each Subnet of this scope where the service has an address.
+        """Bind the listener in each Subnet of this binder's VPCs where the service has an address.
 
         The awaitable returns an error message if that fails in all of them, and otherwise "".
         """
@@ -141,8 +141,9 @@ class _Binder:
         return self._problem(bound, listener)
 
     async def _problem(self, bound: Awaitable[object], listener: Listener) -> str:
+        """Wait for `bound`. Return an error if the listener could be bound in no Subnet, and otherwise ""."""
         await bound
-        if not self._hosted.is_running:
+        if not self._hosted.is_running:  # its ports are bound only after its start
             return ""
 
         errors = [self._host.error(name) for name in self._names(listener)]
@@ -153,20 +154,26 @@ class _Binder:
         self._host.drain(self._names(listener) + self._names(listener, is_link_local=True))
 
     async def reset(self) -> None:
-        """After a failed attempt, unbind its ports and reset their connections."""
+        """Prepare the restart of a failed service: unbind its ports here, and reset their connections."""
         if self._vpc in self._hosted.servers:
-            self._hosted.renew_readiness(self._vpc)
-        if self._vpc == ALL_VPCS:  # an update follows each outcome of that life cycle
+            self._hosted.renew_readiness(self._vpc)  # forgets a "not ready" of the failed run
+        if self._vpc == ALL_VPCS:  # after a worker-wide failure, the host updates all Subnets anyway
             return
 
+        # The caller has removed the listeners, so an update closes their ports. Then reset the connections
+        # that are left, and wait for their handlers.
         subnets = self._hosted.subnets_of(self._vpc)
         await self._host.update_soon(subnets)
         await self._host.end_drained(self._hosted.service.name, subnets)
         await self.wait_unbound()
 
     async def wait_unbound(self, *, only_handlers: bool = False) -> None:
-        """Wait until the ending bindings of this scope, or only those of handlers, have ended."""
-        async with self._host._lock:  # its holder, which has closed the scope, unbinds the ports
+        """Wait until the service's ports in this VPC that are being unbound have finished their requests.
+
+        With `only_handlers`, do not wait for TCP servers with a protocol factory, such as web servers.
+        """
+        # An update that removes the service from the VPC holds the lock until it has begun to unbind.
+        async with self._host._lock:
             ending = self._host._unbinding.get((self._hosted.service.name, self._vpc_id), {})
             tasks = [task for binding, task in ending.items() if not (only_handlers and _is_server(binding))]
         if tasks:
@@ -175,7 +182,7 @@ class _Binder:
     def serves(self, factory: ProtocolFactory) -> None:
         """Note the web application behind a new server, and warn once if two VPCs share one."""
         hosted = self._hosted
-        if hosted.shares_app or self._vpc == ALL_VPCS:
+        if hosted.shares_app or self._vpc == ALL_VPCS:  # already warned, or meant for all VPCs
             return
         app = web_servers.app_of(factory)
         if app is None:
@@ -234,7 +241,7 @@ class ServiceHost:
         """Subnets where a binding failed that may succeed later, for example because a map was full."""
 
         self._sweeper = Sweeper(services, self._in_background)
-        self._awaited: set[HostedService] = set()
+        self._awaited_by_update: set[HostedService] = set()
         """The services for whose start an `update` waits."""
         self._lock = asyncio.Lock()
         self._background: set[asyncio.Task[None]] = set()
@@ -255,10 +262,11 @@ class ServiceHost:
         """A copy of the `contextvars` context of the first `update`. The host's tasks run in copies of it, so
         that they do not inherit the context of a service whose code has caused them.
         """
-        self._of_package = readiness.outside_scopes.get()
+        self._package_readiness = readiness.outside_scopes.get()
         self.on_settled: Callable[[], None] = lambda: None
         """A callback that is called when `is_starting` or `failed` may have changed."""
 
+        # Give each service its access to the cluster's state, to other services and to the node.
         for hosted in self._services.values():
             context = ServiceContext(
                 lambda: self._view,
@@ -330,18 +338,23 @@ class ServiceHost:
         return any(hosted.is_starting_at(vpc, ip) for hosted in self._services.values())
 
     def _on_outcome(self, hosted: HostedService, vpc: str) -> None:
-        """Handle that a service has started, has failed or is slow, in one VPC or for all."""
+        """React when a service has started, has failed or is slow to start, in one VPC or for `ALL_VPCS`.
+
+        The `on_settled` callback tells the host's owner of the new state.
+        """
         if vpc != ALL_VPCS:
             self.on_settled()
             return
 
-        # This changes what is bound in every Subnet. An `update` that waits for the start sees to that
-        # itself.
+        # A worker-wide result changes what must be bound in every Subnet. Counting it makes the next update
+        # cover all Subnets, even if it is given none. Schedule one, unless an `update` is waiting for this
+        # start, and so binds next.
         hosted.outcomes += 1
-        if hosted not in self._awaited:
+        if hosted not in self._awaited_by_update:
             update = self.update_soon(())
             update.add_done_callback(lambda _: self.on_settled())
 
+        # The service cannot run in any VPC without its worker-wide part.
         if not hosted.is_running:
             hosted.leave_all_vpcs()
 
@@ -359,6 +372,7 @@ class ServiceHost:
             hosted.settings.forget()
 
         for name, hosted in self._started.items():
+            # If the service has an instance for each VPC, `objects` passes the call on to those.
             receiver = hosted.objects or hosted.service
             try:
                 receiver.view_changed(vpcs)
@@ -373,7 +387,7 @@ class ServiceHost:
         the oldest failed bindings again.
         """
         if self._context is None:
-            self._context = copy_context()
+            self._context = copy_context()  # for the host's background tasks
         if view is not self._view:
             old_view = self._view
             self._view = view
@@ -387,19 +401,24 @@ class ServiceHost:
         for _, hosted in sorted(self._services.items()):
             if hosted.is_running or self._closed:
                 continue
-            self._awaited.add(hosted)
+            # Our caller binds the ports next, so the end of this start need not schedule another update.
+            self._awaited_by_update.add(hosted)
             try:
                 await hosted.start()
             finally:
-                self._awaited.discard(hosted)
+                self._awaited_by_update.discard(hosted)
 
     async def _update_bindings(self, subnets: Collection[str] | None) -> None:
-        """Reconcile these Subnets, or all for None, and a few in which a binding has failed."""
+        """Bring the bindings in `subnets`, or in all Subnets for None, up to date with the cluster's state.
+
+        Also retry a few other Subnets in which a binding has failed.
+        """
         async with self._lock:
             if self._closed:
                 return
 
-            # A service that has started or failed since the last update affects every Subnet.
+            # A service that has started or failed since the last update affects every Subnet. Its `outcomes`
+            # counts these events.
             new_outcomes = {
                 hosted: hosted.outcomes for hosted in self._services.values() if hosted.needs_update
             }
@@ -413,7 +432,7 @@ class ServiceHost:
 
             await self._reconcile(subnets)
 
-            # These are the counts from before the wait: a later outcome needs another update.
+            # Mark only the events from before the `await` as handled: a later one needs another update.
             for hosted, outcomes in new_outcomes.items():
                 hosted.applied_outcomes = outcomes
 
@@ -436,19 +455,20 @@ class ServiceHost:
                 hosted.leave_all_vpcs()
             await self._stop_bindings(self._bindings(self._running), has_grace=has_grace)
 
+        # End the connections of listeners that were closed earlier.
         end = _end_after_grace if has_grace else Binding.unregister
         draining = list(chain.from_iterable(self._draining.values()))
         await asyncio.gather(*(end(binding) for binding in draining))
         await asyncio.gather(*self._background, return_exceptions=True)
 
-        # A VPC's code may use any service of this process, so all of it ends before the first `stop`.
+        # Services may use each other, so all must have ended in every VPC before the first worker-wide stop.
         for hosted in self._services.values():
             await hosted.wait_stopped()
         for _, hosted in sorted(self._services.items()):
             await hosted.stop()
 
-        # The remaining tasks of `serve` are cancelled only now, and not when their VPC is deleted: other VPCs
-        # may depend on them through a global, such as a pool.
+        # Cancel the tasks that third-party services have left running. That is not done when their VPC is
+        # deleted, because other VPCs may depend on them through a global, such as a pool.
         await own_tasks.cancel_rest(self._is_foreign_code)
 
     def _is_foreign_code(self, scope: object) -> bool:
@@ -463,7 +483,7 @@ class ServiceHost:
         if subnets is None:
             subnets = {*self._running, *self._errors}
             for hosted in self._services.values():
-                subnets.update(hosted.vpcs)
+                subnets.update(hosted.vpcs)  # its keys are the Subnets where the service has an address
 
         rows: dict[ListenerId, Status] = {}
         for subnet in subnets:
@@ -490,15 +510,18 @@ class ServiceHost:
         reason_by_service = {}
         vpc = self._vpc_of(subnet)
         for name, hosted in self._services.items():
-            if not hosted.is_running or (subnet and subnet not in hosted.vpcs):
+            vpc_by_subnet = hosted.vpcs  # has the Subnets where the service has an address
+            if not hosted.is_running or (subnet and subnet not in vpc_by_subnet):
                 continue
 
-            reasons = [readiness.reason_of(hosted.servers.get(scope)) for scope in (ALL_VPCS, vpc)]
+            # A service can give one reason for all VPCs (in `start`), and one for this VPC (as in a handler).
+            reasons = [readiness.reason_of(hosted.servers.get(key)) for key in (ALL_VPCS, vpc)]
             if hosted.is_foreign:
-                # Third-party code can also report outside any scope, as during its import.
-                reasons = [readiness.OF_PROCESS.reason, self._of_package.reason, *reasons]
+                # A third-party package can also give one for all its services, as during its import. Process
+                # and package differ only in tests, where several nodes share a process.
+                reasons = [readiness.OF_PROCESS.reason, self._package_readiness.reason, *reasons]
 
-            distinct_reasons = dict.fromkeys(reason for reason in reasons if reason)
+            distinct_reasons = dict.fromkeys(reason for reason in reasons if reason)  # keeps the order
             if distinct_reasons:
                 reason_by_service[name] = "; ".join(distinct_reasons)
         return reason_by_service
@@ -522,8 +545,9 @@ class ServiceHost:
                 else:
                     yield row._asdict()
 
+        # Add the services that are in no Subnet yet: an operator should see the problem before a Pod does.
         for name, reason in self.not_ready().items():
-            if not self._services[name].vpcs:  # an operator should learn it before the first Pod does
+            if not self._services[name].vpcs:
                 row = Status(name, vpc="", subnet="", address="", error="")
                 yield row._asdict() | {NOT_READY: reason}
 
@@ -564,18 +588,19 @@ class ServiceHost:
             self._errors.pop(subnet, None)
 
         served_subnets = self._served_subnets(subnets)
-        running = self._bindings(subnets)  # first, because services may open and close ports meanwhile
+        # Note what is bound before the loop below yields, because services may open and close ports then.
+        running = self._bindings(subnets)
         desired_specs: dict[ListenerId, ServiceSpec] = {}
         for service, hosted in sorted(self._services.items()):
             try:
                 desired = self._desired(hosted, served_subnets, hosted.listeners)
-            except Exception as error:  # of the service's own code
+            except Exception as error:  # from a method that the service overrides, such as `applies_to`
                 log.exception("service %s: determine its Subnets", service)
                 for served in served_subnets:
                     self._add_errors({without_port(service, served.name): repr(error)})
                 continue
 
-            hosted.place(subnets, desired)
+            hosted.place(subnets, desired)  # starts or stops the service in the Subnets' VPCs
             self._add_errors(desired.refused)
             if hosted.is_running:
                 desired_specs.update(desired.specs)
@@ -621,10 +646,11 @@ class ServiceHost:
         if not deleted:
             return
 
-        # A service that has no Subnet left in a VPC stops there.
+        # Take away each service's addresses in these Subnets. It stops in a VPC where it has none left.
         for hosted in self._services.values():
             hosted.place(deleted, DesiredBindings(specs={}, refused={}, vpcs={}))
 
+        # Reset the connections of listeners that are closed already, and then end the open listeners.
         for listener, bindings in self._draining.items():
             if listener.subnet in deleted:
                 for binding in bindings:
@@ -712,6 +738,7 @@ class ServiceHost:
         listener = hosted.listener(subnet.vpc, step.name.proto, step.name.port)
         if listener is None:  # the service has closed it meanwhile
             return
+        # `bind_now` takes no lock, so it and an update may both try to bind this listener.
         if step.name in self._being_bound or step.name in self._running.get(subnet.name, ()):
             return
 
@@ -723,7 +750,8 @@ class ServiceHost:
         self._being_bound.add(step.name)
         try:
             scoped_listener = listener
-            if hosted.is_foreign:  # built-in ones have rules of their own
+            # Make a third-party service's handlers open their own sockets in this VPC.
+            if hosted.is_foreign:
                 scoped_listener = hosted.servers_in(view.vpcs[subnet.vpc]).inside(listener)
             extra: dict[str, object] = {"vpc": subnet.vpc, "subnet": subnet.name}
             binding = await self._bind(hosted.service, scoped_listener, step.spec, extra)
@@ -796,37 +824,42 @@ class ServiceHost:
         `GRACE_S` seconds to finish.
         """
         for number, (name, binding) in enumerate(bindings.items(), 1):
-            # Let other tasks run. We yield by count, and not by time, because the work happens in tasks.
+            # Yield after each batch, so that other tasks can run. Measuring time here would not help: the
+            # real work happens later, in the tasks that this loop creates.
             if number % _STOPPED_AT_ONCE == 0:
                 await asyncio.sleep(0)
             if self._running.get(name.subnet, {}).get(name) is not binding:
                 continue  # the service has closed it meanwhile
 
-            # The handlers of built-in services keep idle connections, which would take the full time.
+            # Handlers of built-in services get no grace period: they keep idle connections open, and so would
+            # always use all of it.
             may_finish = _is_server(binding) or self._services[name.service].is_foreign
             if has_grace and may_finish and isinstance(binding, ServerBinding):
-                self.drain([name])
+                self.drain([name])  # accepts no more connections
                 self._unbind(binding, _end_after_grace(binding))
             else:
                 self._pop_running(name)
                 self._unbind(binding, binding.unregister())
 
-        await asyncio.sleep(0)  # now the handlers' addresses are free; they may take seconds to end
+        # Let the new tasks take their first step, in which `unregister` frees the address. Do not wait for
+        # the handlers, which may take seconds to end.
+        await asyncio.sleep(0)
 
     def _unbind(self, binding: Binding, end: Coroutine[Any, Any, None]) -> None:
-        """Run `end` in a task, and keep that in `_unbinding` while it runs, so that others can wait
-        for it.
+        """Run `end`, the coroutine that shuts `binding` down, in a background task.
+
+        While it runs, the task is listed in `_unbinding`, so that the service's stop can wait for it.
         """
-        owner = binding.name, binding.spec.tenant.vpc_id
+        service_and_vpc = binding.name, binding.spec.tenant.vpc_id
 
         def forget(_: object) -> None:
-            del self._unbinding[owner][binding]
-            if not self._unbinding[owner]:
-                del self._unbinding[owner]
+            del self._unbinding[service_and_vpc][binding]
+            if not self._unbinding[service_and_vpc]:
+                del self._unbinding[service_and_vpc]
 
         task = self._in_background(end)
         task.add_done_callback(forget)
-        self._unbinding.setdefault(owner, {})[binding] = task
+        self._unbinding.setdefault(service_and_vpc, {})[binding] = task
 
     def drain(self, names: Iterable[ListenerId]) -> None:
         """Let these listeners accept no more connections. A TCP port stays bound until its last connection
@@ -836,9 +869,11 @@ class ServiceHost:
             binding = self._pop_running(name)
             if binding is not None:
                 self._draining.setdefault(name, []).append(binding)
+                # `begun` runs the coroutine up to its first wait, so the listener closes before we return.
                 self._in_background(begun(self._drain(name, binding)))
 
     async def _drain(self, name: ListenerId, binding: Binding) -> None:
+        """Close a listener, wait for its TCP connections to end, and then unbind and forget it."""
         if isinstance(binding, ServerBinding):
             binding.close()
             await binding.wait_closed()

@@ -52,6 +52,8 @@ class Echo(VirtualService):
 
 
 class World:
+    """A ServiceHost with fake BPF maps, and a fake TCP/IP stack for each VPC id."""
+
     def __init__(self, *services):
         self.maps = FakeMaps()
         self.stacks = {n: FakeStack() for n in (1, 2, 3)}
@@ -59,6 +61,7 @@ class World:
         self.host = ServiceHost(self.registry, services)
 
     def bound(self):
+        """Return the Subnet id and the address of each port in the BPF maps, sorted."""
         return sorted((s.tenant.subnet_id, str(s.addr)) for s in self.maps.services)
 
     def errors(self):
@@ -80,16 +83,17 @@ worlds = st.dictionaries(keys, specs, max_size=6)
 
 @given(worlds, worlds)
 def test_the_plan_results_in_the_desired_bindings(desired, running):
-    world = dict(running)
+    """Applying the steps that `reconcile` returns turns any running bindings into the desired ones."""
+    bindings = dict(running)
     plan = reconcile(desired, running)
     for step in plan:
         if isinstance(step, StopBinding):
-            del world[step.name]
+            del bindings[step.name]
         else:
-            assert step.name not in world, "a running binding is stopped before it starts again"
-            world[step.name] = step.spec
-    assert world == desired
-    assert reconcile(desired, world) == []
+            assert step.name not in bindings, "a running binding is stopped before it starts again"
+            bindings[step.name] = step.spec
+    assert bindings == desired
+    assert reconcile(desired, bindings) == []
     assert len(plan) <= len(desired) + len(running)
     assert plan == sorted(plan, key=lambda step: isinstance(step, StartBinding)), "stops come first"
 
@@ -101,6 +105,7 @@ async def test_every_service_is_bound_in_every_subnet():
     world = World(Echo(), DnsService(upstreams=()))
     await world.host.update(view(A, B))
 
+    # Subnets A and B have the ids 100 and 200, and the same CIDR. DNS is at .2, and Echo at .3.
     assert world.bound() == [
         (100, "10.80.0.2:53/tcp"),
         (100, "10.80.0.2:53/udp"),
@@ -111,10 +116,13 @@ async def test_every_service_is_bound_in_every_subnet():
         (200, "10.80.0.3:7/tcp"),
         (200, "10.80.0.3:7/udp"),
     ]
+
+    # The DNS address has another MAC in each Subnet, derived from VPC, Subnet and its offset of 2.
     assert {(v.tenant, v.mac) for v in world.maps.vips if str(v.ip) == "10.80.0.2"} == {
         (TenantId(1, 100), addressing.service_mac("a", "a-net", 2)),
         (TenantId(2, 200), addressing.service_mac("b", "b-net", 2)),
     }
+    # A status row has service, VPC, Subnet, address and error.
     assert world.host.status()[0] == ("dns", "a", "a-net", "10.80.0.2:53/tcp", "")
 
     await world.host.close()
@@ -123,19 +131,23 @@ async def test_every_service_is_bound_in_every_subnet():
 
 
 async def test_a_change_of_one_subnet_does_not_affect_the_others():
+    """A connection in Subnet A (id 100) stays open while Subnet B (id 200) is deleted."""
     world = World(Echo())
     await world.host.update(view(A, B))
-    transport = world.stacks[1].connect(7)
+    stack_of_a = world.stacks[1]  # by VPC id
+    transport = stack_of_a.connect(7)  # Echo's port
+
+    # An update that changes nothing must not end the connection either.
     await world.host.update(view(A, B))
 
-    # B is deleted: only its two ports and its address leave the maps.
-    steps = list(world.maps.steps)
+    # B is deleted. The only new writes to the BPF maps remove its TCP port, its UDP port and its address.
+    earlier_steps = list(world.maps.steps)
     await world.host.update(view(A))
     assert world.bound() == [(100, "10.80.0.3:7/tcp"), (100, "10.80.0.3:7/udp")]
-    assert world.maps.steps[len(steps) :] == ["unbind_service", "unbind_service", "remove_vip"]
+    assert world.maps.steps[len(earlier_steps) :] == ["unbind_service", "unbind_service", "remove_vip"]
     assert transport.state == "open"
 
-    # It returns with another id.
+    # B is created again with another id (VNI), and is bound beside A.
     await world.host.update(view(A, replace(B, vni=201)))
     assert {vni for vni, _ in world.bound()} == {100, 201}
     await world.host.close()
@@ -147,8 +159,9 @@ async def test_handlers_get_the_names_of_vpc_and_subnet():
 
     world = World(FunctionService(handle, tcp_ports=(80,)))
     await world.host.update(view(A, B))
+    # Connect once in each VPC: "a" has the id 1, and "b" the id 2.
     transports = [world.stacks[n].connect(80) for n in (1, 2)]
-    await settle()
+    await settle()  # lets the handlers run
     assert [bytes(t.sent) for t in transports] == [b"a/a-net", b"b/b-net"]
     await world.host.close()
 
@@ -169,6 +182,8 @@ async def test_protocol_factories_and_tls_contexts_reach_the_stack():
     world = World(Servers())
     await world.host.update(view(A))
     assert world.errors() == []
+
+    # The fake stack of A's VPC (id 1) has recorded the options of each `create_server` call.
     contexts = {port: options.get("ssl") for (_, port), options in world.stacks[1].server_options.items()}
     assert contexts == {80: None, 443: context, 8443: context}
     await world.host.close()
@@ -177,7 +192,8 @@ async def test_protocol_factories_and_tls_contexts_reach_the_stack():
 async def test_a_failed_binding_is_reported_and_tried_again(caplog):
     world = World(Echo(), DnsService(upstreams=()))
 
-    # Each service has a TCP and a UDP port. In A, the two TCP ports fail.
+    # Both services have a TCP and a UDP port. The stack of Subnet A's VPC refuses TCP servers, so A (id 100)
+    # gets only the two UDP ports, while B (id 200) gets all four.
     world.stacks[1].fail = {"create_server"}
     await world.host.update(view(A, B))
     assert [vni for vni, _ in world.bound()] == [100, 100, 200, 200, 200, 200]
@@ -185,6 +201,7 @@ async def test_a_failed_binding_is_reported_and_tried_again(caplog):
     assert "address in use" in world.errors()[0]
     assert "tried again" in caplog.text
 
+    # Once the stack works again, the next update binds the missing two.
     world.stacks[1].fail = set()
     await world.host.update(view(A, B))
     assert (len(world.bound()), world.errors()) == (8, [])
@@ -200,12 +217,13 @@ async def test_a_service_that_does_not_start_is_tried_again(caplog):
             if self.tries < 2:
                 raise RuntimeError("not yet")
 
+    # The first start fails, so only DNS is bound.
     world = World(FailsOnce(), DnsService(upstreams=()))
     await world.host.update(view(A))
     assert {addr for _, addr in world.bound()} == {"10.80.0.2:53/tcp", "10.80.0.2:53/udp"}
     assert set(world.errors()) == {"start failsonce: not yet"}
 
-    # Now both services have their two ports.
+    # The next update starts the service again. Now both services have their two ports.
     await world.host.update(view(A))
     assert (len(world.bound()), world.errors()) == (4, [])
     await world.host.close()
@@ -232,6 +250,8 @@ class CoarseLoop(asyncio.SelectorEventLoop):
 
 
 def test_a_start_is_tried_again_without_a_change_whatever_the_clock_shows():
+    """A timer retries a failed start without any `update`, even if the clock shows exactly its deadline."""
+
     class Late(Echo):
         async def start(self):
             self.log.append(asyncio.get_running_loop().time())
@@ -241,8 +261,10 @@ def test_a_start_is_tried_again_without_a_change_whatever_the_clock_shows():
     async def main():
         late = Late()
         world = World(late)
-        reported = []
-        world.host.on_settled = lambda: reported.append(len(world.host.failed))
+        failed_counts = []
+        # After each retry the host calls `on_settled`, from which a worker reports to the daemon. Record how
+        # many services count as failed at each call.
+        world.host.on_settled = lambda: failed_counts.append(len(world.host.failed))
         await world.host.update(view(A))
 
         # Ten seconds pass. After each, the tasks get enough loop iterations to finish.
@@ -252,8 +274,8 @@ def test_a_start_is_tried_again_without_a_change_whatever_the_clock_shows():
                 await asyncio.sleep(0)
 
         assert late.log == [0, 1, 3, 7], "the backoff doubles from one second"
-        assert len(world.bound()) == 2
-        assert reported == [1, 1, 0], "a worker tells the daemon that the failure has ended"
+        assert len(world.bound()) == 2  # its TCP and its UDP port
+        assert failed_counts == [1, 1, 0], "two retries fail, and the third succeeds"
         await world.host.close()
 
     with asyncio.Runner(loop_factory=CoarseLoop) as runner:
@@ -261,42 +283,52 @@ def test_a_start_is_tried_again_without_a_change_whatever_the_clock_shows():
 
 
 async def test_a_service_that_is_not_ready_has_a_row_also_without_a_subnet():
-    class Loading(Echo):
-        async def start(self):
-            get_readiness().set_not_ready("loading")
+    """The status table (`rows`) shows that a service is not ready, even before the cluster has a Subnet."""
 
-    def not_ready():
+    class Loading(Echo):  # the service is named after its class: "loading"
+        async def start(self):
+            get_readiness().set_not_ready("cache is cold")
+
+    def unready_services_and_subnets():
         return {
-            (row["service"], row["subnet"]) for row in world.host.rows() if row.get("notReady") == "loading"
+            (row["service"], row["subnet"])
+            for row in world.host.rows()
+            if row.get("notReady") == "cache is cold"
         }
 
+    # In an empty cluster, the row names no Subnet. DNS is ready, and being not ready is no error.
     world = World(Loading(), DnsService(upstreams=()))
     await world.host.update(view())
-    assert not_ready() == {("loading", "")}
+    assert unready_services_and_subnets() == {("loading", "")}
     assert world.errors() == []
 
+    # Once Subnet A exists, its rows replace that one.
     await world.host.update(view(A))
-    assert not_ready() == {("loading", "a-net")}
+    assert unready_services_and_subnets() == {("loading", "a-net")}
     assert world.errors() == []
     await world.host.close()
 
 
 async def test_what_a_failed_start_has_said_ends_with_the_next_attempt():
+    """If a leftover task of a failed start reports "not ready", the restarted service still is ready."""
+
     class Late(Echo):
         async def start(self):
             self.log.append(get_readiness())
             if len(self.log) == 1:
                 raise RuntimeError("not yet")
+            # This is the second attempt. It reports through the readiness object of the first.
             self.log[0].set_not_ready("a task of the first attempt")
 
     world = World(Late())
-    for _ in range(2):
+    for _ in range(2):  # the first update fails to start the service, and the second succeeds
         await world.host.update(view(A))
     assert (world.errors(), world.host.not_ready("a-net")) == ([], {})
     await world.host.close()
 
 
 async def test_start_and_stop_are_called_once():
+    """Repeated updates do not start a service again, and neither does an update after `close`."""
     echo = Echo()
     world = World(echo)
     for _ in range(3):
@@ -307,6 +339,7 @@ async def test_start_and_stop_are_called_once():
 
 
 async def test_an_address_that_a_pod_has_or_that_does_not_exist_is_reported():
+    """Echo needs the address .3. In Subnet A a Pod has it, and in a /30 it is the broadcast address."""
     pod = Pod("default", "web", "a", "a-net", IPv4Address("10.80.0.3"), Mac(b"\x02" * 6))
     world = World(Echo())
     tiny = replace(B, cidr=IPv4Network("10.80.0.0/30"))
@@ -321,10 +354,14 @@ async def test_an_address_that_a_pod_has_or_that_does_not_exist_is_reported():
 
 async def test_concurrent_updates_run_one_after_the_other():
     world = World(Echo())
+
+    # Make binding in Subnet A block. Then begin three updates, the last of which deletes all Subnets.
     world.stacks[1].pause = asyncio.Event()
     updates = [asyncio.create_task(world.host.update(v)) for v in (view(A, B), view(A), view())]
     await settle()
     assert world.host.view.subnets == {}, "services see the newest view at once"
+
+    # When all have finished, the last update has won.
     world.stacks[1].pause.set()
     await asyncio.gather(*updates)
     assert world.bound() == []
@@ -375,6 +412,7 @@ async def test_a_service_and_one_derived_from_it_can_run_together():
     world = World(Echo(), Derived())
     await world.host.update(view(A))
     assert {(row.service, row.error) for row in world.host.status()} == {("echo", ""), ("derived", "")}
+    # Each has a TCP and a UDP port at its own offset in the Subnet: Echo at 3, and Derived at 6.
     assert Counter(str(bound.addr.ip) for bound in world.maps.services) == {"10.80.0.3": 2, "10.80.0.6": 2}
     await world.host.close()
 
@@ -421,6 +459,8 @@ async def test_a_new_subnet_with_the_name_and_id_of_a_deleted_one_inherits_no_bi
     world = World(Echo())
     await world.host.update(view(replace(A, uid="first")))
     earlier = world.registry.bindings()
+
+    # Only the UID shows that the Subnet was replaced. Echo's two bindings (TCP and UDP) are made anew.
     await world.host.update(view(replace(A, uid="second")))
     assert [binding.active for binding in earlier] == [False, False]
     assert len(world.bound()) == 2
