@@ -759,7 +759,11 @@ struct cluster_scratch {
 	__u64 possible[CLUSTER_WORDS]; /* `matches`, and the Pass rules that may match */
 };
 
-/* bandwidth_map: token buckets. If a Pod has one, its VPC has one for the same direction. */
+/* bandwidth_map: token buckets. If a Pod has one, its VPC has one for the same direction.
+ *
+ * The cluster network has no limits. A key with its vpc_id has, in place of the ifindex, the address of one of its Pods on
+ * this node, in host order. Traffic with that address is exempt.
+ */
 enum link_direction {
 	LINK_INGRESS = 0,
 	LINK_EGRESS = 1,

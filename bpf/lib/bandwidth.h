@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: (GPL-2.0 OR BSD-2-Clause)
 /* Bandwidth limits of VPCs and Pods: a policer for the packets that cross the node's link (decision 0101).
  *
- * Those are the packets of the overlay, and those that a flow exchanges with the node's kernel. Police a packet after
- * NetworkPolicy has allowed it, so that a denied sender cannot use up the receiver's limit.
+ * Those are the packets of the overlay, and those that a flow exchanges with the node's kernel, unless its peer is
+ * on this node. Police a packet after NetworkPolicy has allowed it, so that a denied sender cannot use up the
+ * receiver's limit.
  */
 #ifndef JUNEAU_BANDWIDTH_H
 #define JUNEAU_BANDWIDTH_H
@@ -147,24 +148,36 @@ static __always_inline int charge_forwarded(struct __sk_buff *skb, __u32 vpc_id)
 	return problem ? problem : charge_bandwidth(skb, vpc_id, NO_POD, LINK_EGRESS);
 }
 
-/* Police a packet of a flow, whose client has the interface `client`. Returns 0, or the drop reason. */
-static __always_inline int police_flow(struct __sk_buff *skb, const struct plane_config *config, __u32 client,
-				       const struct endpoint_flow *flow, int is_reply)
+GLOBAL int is_local_ordinary_pod(__be32 address)
 {
-	/* The client is a Pod of this node. */
+	struct bandwidth_key key = {.vpc_id = JUNEAU_DEFAULT_VPC, .ifindex = bpf_ntohl(address)};
+
+	return !!bandwidth_map.lookup(&key);
+}
+
+/* Police a packet of a flow. Returns 0, or the drop reason. */
+static __always_inline int police_flow(struct __sk_buff *skb, const struct plane_config *config,
+				       const struct endpoint_flow_key *key, const struct endpoint_flow *flow, int is_reply)
+{
+	enum link_direction of_client = is_reply ? LINK_INGRESS : LINK_EGRESS;
+	enum link_direction of_backend = is_reply ? LINK_EGRESS : LINK_INGRESS;
+
+	/* The client is a Pod of a VPC on this node. */
 	if (flow->vpc_id != JUNEAU_DEFAULT_VPC) {
 		if (!may_be_limited(config, flow->vpc_id))
 			return 0;
-		if (!flow->backend_node && flow->backend_vpc_id != JUNEAU_DEFAULT_VPC)
+		if (!flow->backend_node && (flow->backend_vpc_id != JUNEAU_DEFAULT_VPC || is_local_ordinary_pod(flow->backend_ip)))
 			return 0;
-		return charge_bandwidth(skb, flow->vpc_id, client, is_reply ? LINK_INGRESS : LINK_EGRESS);
+		return charge_bandwidth(skb, flow->vpc_id, key->ifindex, of_client);
 	}
 
 	/* The client is outside of all VPCs, as at a node port, so the backend's VPC is charged. */
 	if (!may_be_limited(config, flow->backend_vpc_id))
 		return 0;
+	if (is_local_ordinary_pod(key->client_ip))
+		return flow->backend_node ? charge_bandwidth(skb, flow->backend_vpc_id, NO_POD, of_client) : 0;
 	if (!flow->backend_node)
-		return charge_bandwidth(skb, flow->backend_vpc_id, flow->backend_ifindex, is_reply ? LINK_EGRESS : LINK_INGRESS);
+		return charge_bandwidth(skb, flow->backend_vpc_id, flow->backend_ifindex, of_backend);
 	return charge_forwarded(skb, flow->backend_vpc_id);
 }
 

@@ -213,7 +213,7 @@ GLOBAL int to_backend(struct __sk_buff *skb, const struct packet *packet, const 
 
 	if (!packet || !key || !flow || !config || !ip)
 		return drop(DROP_MALFORMED);
-	if ((problem = police_flow(skb, config, key->ifindex, flow, 0)))
+	if ((problem = police_flow(skb, config, key, flow, 0)))
 		return drop(problem);
 
 	log_egress(skb, packet, flow);
@@ -386,7 +386,7 @@ GLOBAL int reverse_nat(struct __sk_buff *skb, const struct packet *packet, const
 		return drop(DROP_MALFORMED);
 	if (ip->ttl <= 1)
 		return drop(DROP_TTL_EXCEEDED);
-	if ((problem = police_flow(skb, config, key->ifindex, flow, 1)))
+	if ((problem = police_flow(skb, config, key, flow, 1)))
 		return drop(problem);
 
 	if (!packet->error)

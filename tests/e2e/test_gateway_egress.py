@@ -151,3 +151,19 @@ def test_the_guide_to_egress_addresses(opened, tmp_path):
         holder.run("ip", "address", "flush", "to", f"{address}/32")
         opened.kubectl("patch", f"natgateway/{BLUE}", "--type=merge", '-p={"spec": {"egressAddress": null}}')
         opened.kubectl("patch", f"vpc/{BLUE}", "--type=merge", '-p={"spec": {"egressAddresses": null}}')
+
+
+def test_a_pod_with_bandwidth_annotations_starts_and_is_limited(opened):
+    limited = pod("limited", opened.nodes[0].name, NAMESPACE, subnet=BLUE)
+    limited["metadata"]["annotations"] |= {
+        "kubernetes.io/egress-bandwidth": "100k",
+        "kubernetes.io/ingress-bandwidth": "1M",
+    }
+    opened.apply(limited)
+    wait_ready(opened, "limited")
+    wait_until(lambda: source(opened, "limited"))
+
+    # The limit would take 80 s for these 1,000,000 bytes.
+    send = f"socket(type=SOCK_DGRAM).sendto(bytes(1000), ('{external_server.ADDRESS}', 9))"
+    run(opened, "limited", "python3", "-c", f"from socket import *\nfor _ in range(1000): {send}")
+    assert json.loads(juneau(opened, 0, "drops", "--output=json"))["plane"]["bpf.pod_bandwidth"] > 0

@@ -11,7 +11,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from struct import pack
 
 import pytest
@@ -20,6 +20,7 @@ from juneau.linux.namespaces import set_netns
 from juneau.model import policy
 from juneau.model.bandwidth import UNLIMITED, Bandwidth
 from juneau.model.ids import DEFAULT_VPC_ID, TenantId
+from juneau.node.features.bandwidth_exemptions import OrdinaryPod
 from juneau.node.features.bandwidth_limits import MIN_BURST_BYTES, LimitedPod
 from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.packetplane.bpf import abi
@@ -429,3 +430,21 @@ def test_buckets_survive_a_resync_and_a_restart(scene):
         scene.here.do(step)
         assert scene.buckets() == before
         assert (scene.to_far(), scene.to_far("near")) == ("vpc_bandwidth", "pod_bandwidth")
+
+
+def test_an_ordinary_pod_of_the_same_node_is_exempt(scene):
+    backend = OrdinaryPod("shop", "backend", IPv4Address(ORDINARY_POD))
+    client = OrdinaryPod("shop", "client", IPv4Address(HOST))
+    scene.here.world.put(backend, client)
+    scene.sockets.callback(scene.here.world.remove, backend, client)
+    for tenant in (ONE, PROVIDER):
+        scene.limit(tenant, HIGH)
+
+    scene.connect("client", TO_ORDINARY_POD, "host")
+    scene.connect("host", TO_PROVIDER, "provider")
+    assert scene.charged() == {}
+
+    # Towards another node, each packet crosses this node's link once.
+    scene.connect("host", TO_FAR_PROVIDER, "far provider")
+    charged = scene.charged()
+    assert (charged["provider here", "egress"], charged["provider here", "ingress"]) == (REQUEST, REPLY)

@@ -201,8 +201,8 @@ spec:
                 type: string
               bandwidth:
                 description: 'Limits on the Vpc''s traffic across the link of each node. Packets above them are
-                  dropped. Probes, virtual services and traffic between the node''s Pods of Vpcs are exempt. Default:
-                  no limit.'
+                  dropped. Probes, virtual services and traffic between the node''s Pods are exempt. Default: no
+                  limit.'
                 properties:
                   ingress:
                     description: The bits per second that the Vpc may receive, as a quantity from 1k to 1P, such

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from juneau.node.features import (
     api_server_access,
+    bandwidth_exemptions,
     bandwidth_limits,
     caller_addresses,
     cluster_network_policies,
@@ -38,6 +39,7 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     network_policies.Policies,
     cluster_network_policies.ClusterNetworkPolicies,
     nodes_and_neighbours.Nodes,
+    bandwidth_exemptions.BandwidthExemptions,
     bandwidth_limits.BandwidthLimits,
     flow_log_modes.FlowLogModes,
     nat_gateway_node_blocklist.NodeAddresses,

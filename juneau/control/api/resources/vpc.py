@@ -133,7 +133,7 @@ class VpcSpec(StrictModel):
     also the egress through NATGateways and the HTTP proxy, and to Services with caller addresses."""
     bandwidth: VpcBandwidth | None = None
     """Limits on the Vpc's traffic across the link of each node. Packets above them are dropped. Probes,
-    virtual services and traffic between the node's Pods of Vpcs are exempt. Default: no limit."""
+    virtual services and traffic between the node's Pods are exempt. Default: no limit."""
 
     @property
     def nat_source_subnet(self) -> str:
