@@ -98,6 +98,13 @@ void run_many(const struct options *options)
 		send_all(clients[i].fd, "echo\n", 5);
 		watch(epoll, &clients[i], EPOLLIN, EPOLL_CTL_ADD);
 	}
+
+	/* connect returns before the server accepts. An answer on each connection shows that it is ready. */
+	for (int i = 0; i < n; i++)
+		ask(&clients[i], options->size);
+	await_answers(epoll, options, &samples);
+	samples.count = 0;
+
 	nanos start = now();
 	for (int i = 0; i < n; i++)
 		ask(&clients[i], options->size);

@@ -120,6 +120,7 @@ async def test_a_connection_that_is_answered_after_the_time_is_in_the_percentile
         served.append(writer)
         if len(served) == 1:
             await reader.readline()
+            writer.write(await reader.readexactly(64))  # the request before the clock starts
             request = await reader.readexactly(64)
             await asyncio.sleep(0.5)
             writer.write(request)
