@@ -10,6 +10,7 @@ import argparse
 import hashlib
 import sys
 import zipfile
+from collections.abc import Iterable
 from pathlib import Path
 
 from bench.model import CACHE, ROOT, Unavailable
@@ -19,7 +20,7 @@ def package() -> Path:
     """Return the build's directory, for PYTHONPATH. Raises Unavailable with the reason from bench/prepare."""
     built = CACHE / f"compiled-{digest()}"
     if built.exists():
-        return built
+        return built.resolve()  # a worker's sandbox may lack a symbolic link that leads there
     reason = CACHE / "compiled.reason"
     raise Unavailable(
         reason.read_text().strip()
@@ -38,6 +39,11 @@ def wheel(argument: str) -> Path:
 def runs_compiled(pid: int) -> bool:
     """Check which libraries the process has mapped: PYTHONPATH does not prove what it imported."""
     return "/juneau__mypyc." in Path(f"/proc/{pid}/maps").read_text()
+
+
+def require_compiled(pids: Iterable[int]) -> None:
+    if not all(map(runs_compiled, pids)):
+        raise Unavailable("the lab does not run the compiled stack")
 
 
 def digest() -> str:

@@ -33,6 +33,7 @@ FEATURES: Final = {
     "policy": Feature("reference/network-policy.md"),
     "flow_log": Feature("reference/monitoring.md", ("--rounds=30",)),
     "simulation": Feature("reference/test-kit.md"),
+    "idle_node": Feature("reference/performance.md", ("--rounds=2",)),
 }
 
 

@@ -98,6 +98,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if options.before:
             packages.append(stack.enter_context(unpacked(options.before)))
         nodes = [stack.enter_context(idle_node(options.vpcs, package)) for package in packages]
+        if not options.interpreted:
+            build.require_compiled(nodes[0])
+
         time.sleep(_SETTLE_S)
         samples = measure(nodes, options.rounds, options.seconds)
 

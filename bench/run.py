@@ -123,7 +123,7 @@ def _bring_up(
         log(f"starting {name}")
         try:
             peers[name] = stack.enter_context(factory(settings))
-        except (Unavailable, BenchError) as error:
+        except (Unavailable, BenchError, OSError) as error:
             results.missing[name] = str(error)
             log(f"not available: {name}: {error}")
     return peers

@@ -40,4 +40,6 @@ def with_grants(settings: Settings) -> Iterator[Peer]:
         file.write_text(manifests())
         stack.enter_context(node_nameserver(machine, file.parent, {}, f"--{NEW_NAMES}", on=settings.client()))
         start = partial(stack.enter_context, lab(settings, file, [], package=package))
-        yield pod(run_inside(namespaces.path(machine), start), "client", settings, GRANTS, {"dns": 53})
+        peer = pod(run_inside(namespaces.path(machine), start), "client", settings, GRANTS, {"dns": 53})
+        build.require_compiled(peer.server_pids())
+        yield peer

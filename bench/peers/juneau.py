@@ -25,7 +25,6 @@ from bench.model import (
     BenchError,
     Peer,
     Settings,
-    Unavailable,
     run,
 )
 from bench.netns import HOST, many_ports, within
@@ -69,8 +68,7 @@ def juneau(settings: Settings, *, name: str = JUNEAU, package: Path | None = Non
 def compiled(settings: Settings) -> Iterator[Peer]:
     """Start juneau with its stack compiled ahead of time. Raises Unavailable."""
     with juneau(settings, name=COMPILED, package=build.package()) as peer:
-        if not all(map(build.runs_compiled, peer.server_pids())):
-            raise Unavailable("the lab does not run the compiled stack")
+        build.require_compiled(peer.server_pids())
         yield peer
 
 

@@ -7,7 +7,8 @@ from typing import Final
 
 from bench.model import JUNEAU, Metric, Peer, Sample, Workload, python_module, run
 
-COUNTS: Final = (1_000, 100, 10, 1)
+COUNTS: Final = (1_000, 10, 100, 1)
+"""The first two are the sides of a ratio."""
 _TIMEOUT_S: Final = 180.0
 
 

@@ -26,6 +26,12 @@ def test_a_build_of_other_sources_is_not_used(cache: Path):
     assert build.package().name.endswith(build.digest())
 
 
+def test_the_path_of_a_build_has_no_symbolic_link(cache: Path):
+    (cache / "elsewhere").mkdir()
+    (cache / f"compiled-{build.digest()}").symlink_to("elsewhere")
+    assert build.package() == cache / "elsewhere"
+
+
 def test_a_failed_build_is_reported_with_its_reason(cache: Path):
     (cache / "compiled.reason").write_text("no gcc\n")
     with pytest.raises(Unavailable, match=r"^no gcc$"):
