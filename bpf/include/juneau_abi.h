@@ -527,6 +527,7 @@ struct packet {
 
 #define FROM_NODE 0x80000000u
 #define FROM_EGRESS_TUNNEL 0xc0000000u
+#define OF_POLICER 0xa0000000u /* with a vpc_id: the value has the policer's verdict in place of `src_port` */
 
 /* fragment_map, LRU: the ports of a fragmented packet, which only its first fragment has. */
 struct fragment_key {

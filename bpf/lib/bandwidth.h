@@ -10,11 +10,13 @@
 
 #include "frame_actions.h"
 #include "maps.h"
+#include "packet.h"
 
 #define NO_POD 0 /* in place of an ifindex */
 #define UDP_HEADER_BYTES 8
 #define TCP_DATA_OFFSET_AT 12
 #define MAX_UNPAID_BYTES 262144
+#define BURSTS_FOR_LATER_FRAGMENTS 3 /* a burst has room for at least one datagram */
 
 static __always_inline __u8 byte_at(struct __sk_buff *skb, __u32 offset)
 {
@@ -48,9 +50,44 @@ static __always_inline __u64 bytes_after_segmentation(struct __sk_buff *skb)
 }
 
 /* The packet's size does not matter: it may overdraw the bucket. Otherwise small packets would starve large ones. */
-static __always_inline int is_bucket_empty(const struct bandwidth_bucket *bucket, __u64 now)
+static __always_inline int is_bucket_empty(const struct bandwidth_bucket *bucket, __u64 now, __u32 bursts)
 {
-	return bucket->bits_per_s && bucket->full_at_ns > now + bucket->burst_ns;
+	return bucket->bits_per_s && bucket->full_at_ns > now + bursts * bucket->burst_ns;
+}
+
+/* Returns 0, or the drop reason. Both are checked first: a packet that one limit drops must not use up the other. */
+static __always_inline int check_buckets(const struct bandwidth_bucket *vpc, const struct bandwidth_bucket *pod, __u64 now,
+					 __u32 bursts)
+{
+	if (pod && is_bucket_empty(pod, now, bursts))
+		return DROP_POD_BANDWIDTH;
+	return is_bucket_empty(vpc, now, bursts) ? DROP_VPC_BANDWIDTH : 0;
+}
+
+/* As `check_buckets`, but a datagram passes or is dropped as a whole. Parts of it would fill the receiver's memory for
+ * reassembly, which on a node all tenants share.
+ */
+static __always_inline int check_datagram(struct __sk_buff *skb, __u32 vpc_id, const struct bandwidth_bucket *vpc,
+					  const struct bandwidth_bucket *pod, __u64 now)
+{
+	struct fragment_value verdict = {.src_port = check_buckets(vpc, pod, now, 1)}, *of_first;
+	struct iphdr *ip = ip_of(skb);
+	struct fragment_key key;
+
+	if (!ip || !(ip->frag_off & bpf_htons(IP_FRAGMENT_OFFSET | IP_MORE_FRAGMENTS)))
+		return verdict.src_port;
+
+	key = (struct fragment_key){OF_POLICER | vpc_id, ip->saddr, ip->daddr, ip->id, ip->protocol};
+	if (!is_later_fragment(ip)) {
+		fragment_map.update(&key, &verdict);
+		return verdict.src_port;
+	}
+
+	of_first = fragment_map.lookup(&key);
+	if (!of_first)
+		return verdict.src_port;
+	/* The overdraft has a bound, because a sender can repeat later fragments without end. */
+	return of_first->src_port ? of_first->src_port : check_buckets(vpc, pod, now, BURSTS_FOR_LATER_FRAGMENTS);
 }
 
 static __always_inline void take_tokens(struct bandwidth_bucket *bucket, __u64 bytes, __u64 now)
@@ -100,6 +137,7 @@ GLOBAL int charge_bandwidth(struct __sk_buff *skb, __u32 vpc_id, __u32 ifindex, 
 	struct bandwidth_bucket *vpc = bandwidth_map.lookup(&key);
 	struct bandwidth_bucket *pod = 0;
 	__u64 now, bytes;
+	int problem;
 
 	if (!vpc)
 		return 0;
@@ -107,13 +145,13 @@ GLOBAL int charge_bandwidth(struct __sk_buff *skb, __u32 vpc_id, __u32 ifindex, 
 	if (ifindex != NO_POD)
 		pod = bandwidth_map.lookup(&key);
 
-	/* Check both first: a packet that one limit drops must not use up the other. */
 	now = bpf_ktime_get_ns();
-	if (pod && is_bucket_empty(pod, now)) {
+	problem = check_datagram(skb, vpc_id, vpc, pod, now);
+	if (problem == DROP_POD_BANDWIDTH) {
 		__sync_fetch_and_add(&vpc->pod_drops, packets_in(skb));
 		return DROP_POD_BANDWIDTH;
 	}
-	if (is_bucket_empty(vpc, now)) {
+	if (problem) {
 		__sync_fetch_and_add(&vpc->drops, packets_in(skb));
 		if (direction == LINK_INGRESS)
 			note_ingress_drop(skb, vpc);
@@ -138,14 +176,6 @@ static __always_inline int police(struct __sk_buff *skb, __u32 vpc_id, __u32 ifi
 	struct plane_config *config = get_config();
 
 	return config && may_be_limited(config, vpc_id) ? charge_bandwidth(skb, vpc_id, ifindex, direction) : 0;
-}
-
-/* Charge a packet that this node only forwards, and that so crosses its link twice. Returns 0, or the drop reason. */
-static __always_inline int charge_forwarded(struct __sk_buff *skb, __u32 vpc_id)
-{
-	int problem = charge_bandwidth(skb, vpc_id, NO_POD, LINK_INGRESS);
-
-	return problem ? problem : charge_bandwidth(skb, vpc_id, NO_POD, LINK_EGRESS);
 }
 
 GLOBAL int is_local_ordinary_pod(__be32 address)
@@ -176,9 +206,7 @@ static __always_inline int police_flow(struct __sk_buff *skb, const struct plane
 		return 0;
 	if (is_local_ordinary_pod(key->client_ip))
 		return flow->backend_node ? charge_bandwidth(skb, flow->backend_vpc_id, NO_POD, of_client) : 0;
-	if (!flow->backend_node)
-		return charge_bandwidth(skb, flow->backend_vpc_id, flow->backend_ifindex, of_backend);
-	return charge_forwarded(skb, flow->backend_vpc_id);
+	return charge_bandwidth(skb, flow->backend_vpc_id, flow->backend_node ? NO_POD : flow->backend_ifindex, of_backend);
 }
 
 #endif

@@ -33,13 +33,10 @@ GLOBAL int has_client(const struct endpoint_flow_key *key, const struct endpoint
 }
 
 /* Returns 0, or the drop reason. If the Pod's `node` is this one, its own flow polices the packet. */
-static __always_inline int police_relayed(struct __sk_buff *skb, const struct egress_value *egress, __u32 node)
+static __always_inline int police_relayed(struct __sk_buff *skb, const struct egress_value *egress, __u32 node,
+					  enum link_direction direction)
 {
-	struct plane_config *config = get_config();
-
-	if (!config || !may_be_limited(config, egress->vpc_id) || node == egress->own_node)
-		return 0;
-	return charge_forwarded(skb, egress->vpc_id);
+	return node == egress->own_node ? 0 : police(skb, egress->vpc_id, NO_POD, direction);
 }
 
 /* Keep the port that the Pod's node has chosen, if it is free. Then a connection can survive a move of the address. */
@@ -118,7 +115,7 @@ static __always_inline int relay_request(struct __sk_buff *skb, const struct pac
 {
 	struct endpoint_flow_key key = {};
 	struct endpoint_flow *flow;
-	int problem = police_relayed(skb, egress, node);
+	int problem = police_relayed(skb, egress, node, LINK_EGRESS);
 
 	if (problem)
 		return drop(problem);
@@ -166,7 +163,7 @@ GLOBAL int relay_reply(struct __sk_buff *skb, const struct packet *packet)
 	egress = egress_of_relayed(&key, flow);
 	if (!egress)
 		return drop(DROP_EGRESS_ADDRESS);
-	problem = police_relayed(skb, egress, bpf_ntohl(key.client_ip));
+	problem = police_relayed(skb, egress, bpf_ntohl(key.client_ip), LINK_INGRESS);
 	if (problem)
 		return drop(problem);
 

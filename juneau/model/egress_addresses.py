@@ -35,3 +35,11 @@ def usable(view: ClusterView) -> dict[IPv4Address, Vpc]:
         for address in vpc.egress_addresses
         if owner_counts[address] == 1 and address not in view.machine_by_address
     }
+
+
+def is_supported_interface(interface: str, main_interface: str | None) -> bool:
+    """Return whether tunnel packets for an address on `interface` pass the node's reverse path check.
+
+    `main_interface` has the node's InternalIP. Packets for an address on lo are routed, and arrive there too.
+    """
+    return interface in (main_interface, "lo")

@@ -298,14 +298,33 @@ def test_a_tenant_that_fills_its_quota_on_the_holder_stops_no_other(nodes):
             config.set(abi.u32(0), usual)
 
 
-def test_the_bandwidth_limit_applies_on_the_holder(nodes):
-    nodes.apply(Vpc, "blue", egressAddresses=[BLUE], bandwidth={"ingress": "1M"})
+def test_the_holder_limits_all_nodes_together_and_only_in_the_tenants_direction(nodes):
+    nodes.apply(Vpc, "blue", egressAddresses=[BLUE], bandwidth={"egress": "1k", "ingress": "1k"})
     nodes.settle()
 
-    # The Pod's node only sends, so it drops nothing. The holder receives these 7 MB through its link.
-    with counted(nodes, "two", "bpf.vpc_bandwidth"), udp_flow(nodes, "blue") as (sender, _):
-        for _ in range(5_000):
-            sender.send(bytes(1_400))
+    # A bucket holds 65,536 bytes: enough for the 42,000 of each node, but not for both on the holder.
+    with udp_flow(nodes, "blue") as (sender, receiver), udp_flow(nodes, "blue-three") as (other_sender, _):
+        with counted(nodes, "two", "bpf.vpc_bandwidth"):
+            for _ in range(30):
+                sender.send(bytes(1_400))
+                other_sender.send(bytes(1_400))
+
+        receiver.sendto(b"acknowledged", receiver.recvfrom(1_400)[1])
+        assert sender.recv(100) == b"acknowledged"
+
+
+@pytest.mark.parametrize(("vpc", "addresses", "node"), [("blue", [BLUE], "two"), ("grey", [], "one")])
+def test_a_bandwidth_limit_leaves_no_incomplete_datagram_on_the_node(nodes, vpc, addresses, node):
+    nodes.apply(Vpc, vpc, egressAddresses=addresses, bandwidth={"egress": "2M"})
+    nodes.settle()
+    try:
+        with counted(nodes, "one", "bpf.vpc_bandwidth"), udp_flow(nodes, vpc) as (sender, receiver):
+            for _ in range(2_000):
+                sender.send(bytes(8_000))
+            assert len(receiver.recv(9_000)) == 8_000
+        assert "FRAG: inuse 0 " in nodes.shell(node, "cat /proc/net/sockstat")
+    finally:
+        nodes.apply(Vpc, vpc, egressAddresses=addresses)
 
 
 # The holder
@@ -318,6 +337,16 @@ def test_nothing_leaves_without_a_holder(nodes):
     assert not arrives(nodes, "blue")
     assert source(nodes, "green") == GREEN
     wait_until(lambda: holders(nodes) == [])
+
+
+def test_an_address_on_another_interface_counts_as_no_holder(nodes):
+    wait_until(lambda: holders(nodes) == ["two"])
+    nodes.shell("two", "ip link add vrrp.50 up link eth0 type macvlan")  # as keepalived's use_vmac does
+    try:
+        nodes.shell("two", f"ip address add {BLUE}/32 dev vrrp.50; ip address delete {BLUE}/32 dev eth0")
+        wait_until(lambda: holders(nodes) == [])
+    finally:
+        nodes.shell("two", "ip link delete vrrp.50")
 
 
 def test_two_holders_use_no_wrong_source(nodes):

@@ -209,7 +209,7 @@ PATHS = {
     "from outside": (("host", TO_PROVIDER, "provider"), [], ["provider here", "provider"]),
     "from outside, forwarded": (
         ("host", TO_FAR_PROVIDER, "far provider"),
-        ["provider here"],
+        [],
         ["provider here", *FAR_PROVIDER_SIDE],
     ),
     "local Pod": (("client", "10.80.0.11", "near"), [], []),

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError, Forbidden, for_each
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.control.api.resources import NATGateway, Node, Resource, Vpc
+from juneau.model.egress_addresses import is_supported_interface
 
 _NAMED_NODES: Final = 3
 _LABEL: Final = "egress address"
@@ -93,8 +94,6 @@ def _wrong_count(address: str, holders: Sequence[str], *, has_all_answers: bool)
 def _wrong_interface(address: str, node: Node, interfaces: dict[str, str]) -> Iterator[Finding]:
     interface = interfaces[address]
     main_interface = interfaces.get(node.internal_ip)
-
-    # An address on lo is routed to the node, and arrives on its main interface.
-    if interface not in (main_interface, "lo"):
+    if not is_supported_interface(interface, main_interface):
         cause = f"node {node.name} has the egress address {address} on {interface}, which is not supported"
         yield Finding(cause, f"move it to {main_interface}, which has the node's InternalIP")

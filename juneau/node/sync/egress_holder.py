@@ -11,6 +11,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.base.asyncio_helpers import in_thread
+from juneau.model.egress_addresses import is_supported_interface
 from juneau.node.features.egress_addresses import EgressAddresses
 from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.linux import conntrack, local_addresses
@@ -32,6 +33,7 @@ class EgressHolder:
         self._held: dict[IPv4Address, LocalAddress | None] = {}
         """Each egress address at the last check, with None if the node did not hold it."""
         self._checked_ns = 0
+        self._main_interface: str | None = None
         node.registry.metrics.collectors["egress addresses"] = self._families
 
     async def run(self) -> None:
@@ -49,6 +51,10 @@ class EgressHolder:
         started_ns = time.monotonic_ns()
         local = await asyncio.to_thread(local_addresses.read)
         held = {address: local.get(address) for address in sources}
+
+        own_node = self._node.view.machines.get(self._node.view.node)
+        if own_node and own_node.address in local:
+            self._main_interface = local[own_node.address].interface
 
         # At the first check, an absent address may have left while no daemon ran.
         changed = [address for address, _ in held.items() - self._held.items()]
@@ -76,10 +82,14 @@ class EgressHolder:
         ended = relayed_flows.remove(flows, plane.program.removal_fd, sources, before_ns)
         conntrack.delete_tuples(conntrack.Tuple._make(key[:-1]) for key in ended)
 
+    def _can_relay(self, address: IPv4Address) -> bool:
+        held = self._held.get(address)
+        return held is not None and is_supported_interface(held.interface, self._main_interface)
+
     def _families(self) -> Iterator[Family]:
         gateways = self._node.view.all(Gateway).values()
         values = {
-            (gateway.vpc, str(gateway.address)): 1 if self._held.get(gateway.address) else 0
+            (gateway.vpc, str(gateway.address)): int(self._can_relay(gateway.address))
             for gateway in gateways
             if gateway.address
         }

@@ -59,13 +59,13 @@ def _conflicts(
     objects: Objects, address: IPv4Address, vpc: str, installation: Installation
 ) -> Iterator[Refusal]:
     reserved = {
-        AddressOwner.SPECIAL: egress_destinations.SPECIAL,
-        AddressOwner.PODS: installation.pod_cidrs,
-        AddressOwner.SERVICES: installation.service_cidrs,
+        "reserved for a special use, such as loopback or multicast": egress_destinations.SPECIAL,
+        AddressOwner.PODS.value: installation.pod_cidrs,
+        AddressOwner.SERVICES.value: installation.service_cidrs,
     }
-    for owner, cidrs in reserved.items():
+    for description, cidrs in reserved.items():
         if any(address in cidr for cidr in cidrs):
-            yield Refusal(f"{address} is {owner.value}", _CHOOSE_ANOTHER)
+            yield Refusal(f"{address} is {description}", _CHOOSE_ANOTHER)
 
     for other in objects.with_egress_address(Vpc, str(address)):
         if other.name != vpc:
