@@ -14,13 +14,14 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from bench.model import BenchError
+from bench.scale import realistic_nodes
 from e2e.control_plane import ControlPlane
 from juneau.control.api import resources as res
 from juneau.control.api.discovery import crds
 from juneau.control.api.graph.object_index import Objects
 
-_TRANSACTION: Final = 128
-"""Writes that etcd accepts in one request."""
+_TRANSACTION: Final = 64
+"""The writes in one request. etcd accepts 128, but only 1.5 MiB, which that many Nodes would fill."""
 _ETCD_PREFIXES: Final = {"Node": "minions", "Service": "services/specs"}
 """Where the API server keeps a kind in etcd, if not under its plural."""
 _EXISTS: Final = res.Key("Namespace", "default")
@@ -70,7 +71,7 @@ def _write(resource: res.Resource) -> dict[str, Any]:
         resource.namespace,
         resource.name,
     )
-    body = resource.to_json()
+    body = realistic_nodes.manifest(resource) if isinstance(resource, res.Node) else resource.to_json()
     del body["metadata"]["resourceVersion"]
     fields = {"key": "/".join(filter(None, path)), "value": json.dumps(body)}
     return {"requestPut": {name: b64encode(text.encode()).decode() for name, text in fields.items()}}

@@ -7,12 +7,14 @@ from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address
 from itertools import count
 from typing import Any, Final
+from unittest.mock import patch
 
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.controllers import broadcast_budget
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
@@ -44,10 +46,9 @@ def vpcs_of(node: int) -> list[str]:
 
 
 def node(number: int) -> res.Node:
-    """Return a Node with 20 images, which are most of what a kubelet reports."""
-    images = [{"names": [f"example/app{n}@sha256:{n:064}", f"example/app{n}:1"]} for n in range(20)]
+    """Return a Node with only what juneau needs. `realistic_nodes` adds the rest."""
     addresses = [{"type": "InternalIP", "address": str(IPv4Address("198.18.0.1") + number)}]
-    return _make(res.Node, node_name(number), status={"addresses": addresses, "images": images})
+    return _make(res.Node, node_name(number), status={"addresses": addresses})
 
 
 def pod(name: str, subnet: str, node: int, service: str = "", namespace: str = NAMESPACE) -> res.Pod:
@@ -102,10 +103,11 @@ async def build(nodes: int, full: Sequence[int]) -> Objects:
     await bootstrap(store, INSTALLATION)
     manager = Manager(store, CONTROLLERS, INSTALLATION)
     running = asyncio.create_task(manager.run())
-    for step in (_networks(nodes), _pods(nodes, full), _slices(store.objects), _endpoints(nodes)):
-        for resource in step:
-            await store.create(resource)
-        await manager.settled(store.latest)
+    with patch.object(broadcast_budget, "MAX_INTERVAL_S", 0):  # as after a long quiet time: no write waits
+        for step in (_networks(nodes), _pods(nodes, full), _slices(store.objects), _endpoints(nodes)):
+            for resource in step:
+                await store.create(resource)
+            await manager.settled(store.latest)
     running.cancel()
     await asyncio.wait([running])
     for interface in store.objects.all(res.NetworkInterface):

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -14,7 +15,7 @@ from typing import Final
 from aiohttp import ClientSession, ClientTimeout, TCPConnector
 
 from bench.model import BenchError
-from bench.scale import api_server, cluster_objects, process
+from bench.scale import api_server, cluster_objects, process, realistic_nodes
 from bench.scale.light_nodes import LightNodes
 from juneau.base.asyncio_helpers import until
 from juneau.control.api import generated_names
@@ -72,20 +73,23 @@ class _Load:
         )
         self._found: dict[str, float] = {}
         self._last: dict[str, float] = {}
+        self._heartbeat = datetime.now(UTC)
 
     async def run(self) -> dict[str, float]:
         await self._record("start", 1)
-        await self._light_nodes.join(range(self._nodes), (await self._daemons[0].ask())["watches"])
+        await self._light_nodes.join(self._nodes, (await self._daemons[0].ask())["watches"])
         self._last = await self._settled()
         spread = range(0, self._nodes, self._nodes // _CHANGES)
-        await self._step("pod", self._start_backend, spread)
-        self._found["pod.all.mean"] = self._found["pod.all.bytes"] / self._nodes
         await self._step("report", self._report, spread)
         await self._step("policy", self._add_policy, range(_CHANGES))
         await self._step("port", self._add_node_port, range(_CHANGES))
-        await self._step("join", self._join, range(self._nodes, self._nodes + _CHANGES))
         await self._ask_nodes("compare")
         await self._record("compare", 1)
+
+        # These steps come late, because the updates of Subnets that they cause go on for minutes.
+        await self._step("pod", self._start_backend, spread)
+        self._found["pod.all.mean"] = self._found["pod.all.bytes"] / self._nodes
+        await self._step("join", self._join, range(self._nodes, self._nodes + _CHANGES))
         for node in self._daemons:
             await self._start(cluster_objects.pod(f"first-{node}", cluster_objects.UNUSED, node))
         await self._record("first", 1)
@@ -130,7 +134,9 @@ class _Load:
 
     async def _report(self, node: int) -> None:
         """A kubelet writes the status of its Node every 5 minutes."""
-        await self._set_status(cluster_objects.node(node), conditions=[{"type": "Ready", "status": "True"}])
+        self._heartbeat += timedelta(seconds=1)  # a write that changes nothing is not stored
+        conditions = realistic_nodes.conditions(self._heartbeat.isoformat(timespec="seconds"))
+        await self._set_status(cluster_objects.node(node), conditions=conditions)
         await self._controller.ask()
 
     async def _add_policy(self, number: int) -> None:
@@ -145,7 +151,8 @@ class _Load:
         )
 
     async def _join(self, node: int) -> None:
-        await self._store.create(cluster_objects.node(node))
+        manifest = realistic_nodes.manifest(cluster_objects.node(node))
+        await self._connection.request("POST", "/api/v1/nodes", manifest)
         await self._controller.ask()
 
     async def _set_status(self, resource: res.Resource, **status: object) -> None:
