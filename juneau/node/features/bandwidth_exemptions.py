@@ -58,6 +58,6 @@ class BandwidthExemptions(Feature[tuple[str, str]]):
         if pod is None:
             return
 
-        has_limits = cluster.group(_VPCS_BY_LIMITED, True) or cluster.all(LimitedPod)
+        has_limits = bool(cluster.group(_VPCS_BY_LIMITED, True)) or cluster.all(LimitedPod)
         if has_limits:
             yield MapEntry(abi.BANDWIDTH_MAP, KEY.pack(DEFAULT_VPC_ID, int(pod.ip), 0), LIMIT.pack(0, 0))
