@@ -145,7 +145,7 @@ def test_the_guide_to_egress_addresses(opened, tmp_path):
         wait_until(lambda: alert_is(opened, tmp_path, []))
         held = f"{address}, held by node {holder.name}"
         assert held in plugin(opened, describe)
-        assert held in plugin(opened, f"trace --from {CLIENT} --to {external_server.ADDRESS}:80")
+        assert held in plugin(opened, f"trace --from {NAMESPACE}/{CLIENT} --to {external_server.ADDRESS}:80")
         assert held in plugin(opened, "audit", None)
     finally:
         holder.run("ip", "address", "flush", "to", f"{address}/32")

@@ -17,6 +17,7 @@ from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.cni.container_records import Records
 from juneau.services.load import own_services
+from scripts.promises import releases
 from tests.stored_data import by_name, lost
 
 RELEASES = Path(__file__).with_name("releases")
@@ -54,7 +55,7 @@ def test_the_latest_release_has_stored_data():
 
 
 def test_there_is_every_kind_with_its_status(stored, items):
-    fields = json.loads((stored.parent / "resources.json").read_text())
+    fields = releases.read(stored.parents[1])[stored.parent.name]["resources"]
     kinds = {entry["kind"] for entry in fields.values() if "plural" in entry}
     assert {item["kind"] for item in ours(items).values()} == kinds
     with_status = {item["kind"] for item in ours(items).values() if item.get("status")}

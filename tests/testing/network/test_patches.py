@@ -160,7 +160,7 @@ def test_a_stored_lookup_is_simulated_or_refused():
     getaddrinfo, getnameinfo = inspect.unwrap(socket.getaddrinfo), _socket.getnameinfo
     with on_a_host():
         assert getaddrinfo("here", 7)[0][4] == ("10.0.0.1", 7)
-        with pytest.raises(NotImplementedError, match=r"real lookup of 127\.0\.0\.2, which test_patches"):
+        with pytest.raises(NotImplementedError, match=r"real lookup of 127\.0\.0\.2, which tests makes"):
             getnameinfo(("127.0.0.2", 7), socket.NI_NUMERICHOST)
         with pytest.raises(NotImplementedError, match="lookups of gevent"):
             gevent.resolver.thread.Resolver(mock.MagicMock()).getaddrinfo("here", 7)
