@@ -203,7 +203,7 @@ class TcpLayer(TcpContext):
             self._on_packet_too_big(flow.remote_ip, mtu, now)
         elif conn.state < SYNCHRONIZED and kind is not IcmpErrorKind.REASSEMBLY:
             # As on Linux, soft errors end a handshake too, so that the client can try another address
-            # (RFC 5461 4.1). None ends an established connection (RFC 5927 5.2).
+            # (RFC 5461 4.1). No error ends an established connection (RFC 5927 5.2).
             if kind is IcmpErrorKind.PORT:
                 transitions.finish(conn, CloseReason.REFUSED)
             else:
