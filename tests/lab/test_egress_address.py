@@ -390,6 +390,7 @@ def test_nothing_leaves_while_two_nodes_disagree_about_the_owner(nodes, lagging,
     nodes.settle()
     assert source(nodes, "green", SERVER) == BLUE
     assert not arrives(nodes, "blue", SERVER)
+    assert holders(nodes) == [], "the alert must fire for blue's gateway, which still names the address"
 
 
 def test_a_connection_survives_when_the_address_moves_away_and_back(nodes):

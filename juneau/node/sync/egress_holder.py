@@ -82,14 +82,18 @@ class EgressHolder:
         ended = relayed_flows.remove(flows, plane.program.removal_fd, sources, before_ns)
         conntrack.delete_tuples(conntrack.Tuple._make(key[:-1]) for key in ended)
 
-    def _can_relay(self, address: IPv4Address) -> bool:
+    def _can_relay(self, address: IPv4Address, vpc_name: str) -> bool:
+        vpc = self._node.view.vpcs.get(vpc_name)
+        if vpc is None or address not in vpc.egress_addresses:  # another Vpc may have it by now
+            return False
+
         held = self._held.get(address)
         return held is not None and is_supported_interface(held.interface, self._main_interface)
 
     def _families(self) -> Iterator[Family]:
         gateways = self._node.view.all(Gateway).values()
         values = {
-            (gateway.vpc, str(gateway.address)): int(self._can_relay(gateway.address))
+            (gateway.vpc, str(gateway.address)): int(self._can_relay(gateway.address, gateway.vpc))
             for gateway in gateways
             if gateway.address
         }
