@@ -77,6 +77,9 @@ def rules(
         untracked.append(f"{to_holder} ip saddr @{NODES} notrack")
         forward.append(f"{to_holder} drop")
         arriving.append(f"{to_holder} {_VNI} {EGRESS_VNI} accept")
+
+        # A holder tunnels its own Pods' packets to itself. On Linux 6.1, they fail the reverse path check.
+        arriving.insert(0, f"udp dport {port} iif {_LOOPBACK} {_VNI} {EGRESS_VNI} accept")
     arriving.append(f"ip daddr != @{NODES} udp dport {port} drop")
 
     chains = (
