@@ -13,7 +13,6 @@
 #include "packet.h"
 
 #define NO_POD 0 /* in place of an ifindex */
-#define UDP_HEADER_BYTES 8
 #define TCP_DATA_OFFSET_AT 12
 #define MAX_UNPAID_BYTES 262144
 #define BURSTS_FOR_LATER_FRAGMENTS 3 /* a burst has room for at least one datagram */
@@ -41,7 +40,7 @@ static __always_inline __u64 bytes_after_segmentation(struct __sk_buff *skb)
 		return skb->len;
 
 	headers += (byte_at(skb, ETH_HLEN) & 0xf) * 4;
-	headers += carries_tcp(skb) ? (byte_at(skb, headers + TCP_DATA_OFFSET_AT) >> 4) * 4 : UDP_HEADER_BYTES;
+	headers += carries_tcp(skb) ? (byte_at(skb, headers + TCP_DATA_OFFSET_AT) >> 4) * 4 : UDP_HEADER;
 	if (skb->len <= headers)
 		return skb->len;
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Network
@@ -95,10 +95,7 @@ class Daemon:
         self._control: ControlSocket | None = None
         self._cni: CniService | None = None
         self._reconciler_task: asyncio.Task[None] | None = None
-        self._ingress_guard_task: asyncio.Task[None] | None = None
-        self._conntrack_task: asyncio.Task[None] | None = None
-        self._flow_log_task: asyncio.Task[None] | None = None
-        self._egress_task: asyncio.Task[None] | None = None
+        self._background_tasks: list[asyncio.Task[None]] = []
 
     async def prefetch(self) -> None:
         """Read the cluster's objects before `start`, while another daemon still has the node."""
@@ -154,13 +151,11 @@ class Daemon:
         # These background tasks run until `close`.
         guard = ingress_guard.IngressGuard(self.node, settings.name)
         await guard.check()
-        self._ingress_guard_task = asyncio.create_task(guard.run(), name="guard the interfaces")
+        self._run_in_background(guard.run(), "guard the interfaces")
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
-        self._conntrack_task = asyncio.create_task(quota.run(), name="sweep the conntrack table")
-        self._flow_log_task = asyncio.create_task(write_flow_log(self.node), name="write the flow log")
-        self._egress_task = asyncio.create_task(
-            EgressHolder(self.node).run(), name="observe egress addresses"
-        )
+        self._run_in_background(quota.run(), "sweep the conntrack table")
+        self._run_in_background(write_flow_log(self.node), "write the flow log")
+        self._run_in_background(EgressHolder(self.node).run(), "observe egress addresses")
 
         worker_settings = settings.workers or WorkerSettings(settings.control.parent)
         await self.node.workers.start(
@@ -183,6 +178,12 @@ class Daemon:
         elif cni_listener is not None:
             cni_listener.close()
         log.info("node %s runs", settings.name)
+
+    def _run_in_background(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        self._background_tasks.append(asyncio.create_task(work, name=name))
+
+    def _all_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for task in (self._reconciler_task, *self._background_tasks) if task]
 
     async def _start_control_socket(self, reconciler: NodeReconciler) -> None:
         """Serve status and health checks on the control socket, and metrics over TCP if that is
@@ -244,18 +245,7 @@ class Daemon:
 
     async def wait(self) -> None:
         """Wait until a background task, such as the reconciler, fails. That is a defect: raise its error."""
-        tasks = [
-            task
-            for task in (
-                self._reconciler_task,
-                self._ingress_guard_task,
-                self._conntrack_task,
-                self._flow_log_task,
-                self._egress_task,
-            )
-            if task
-        ]
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(self._all_tasks(), return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
 
     async def close(self, *, keep_kernel_state: bool, keep_services: bool = False) -> None:
@@ -266,16 +256,7 @@ class Daemon:
         """
         if self._cni is not None:
             await attempt("stop the CNI server", self._cni.stop())
-        for task in filter(
-            None,
-            (
-                self._reconciler_task,
-                self._ingress_guard_task,
-                self._conntrack_task,
-                self._flow_log_task,
-                self._egress_task,
-            ),
-        ):
+        for task in self._all_tasks():
             task.cancel()
             await asyncio.wait([task])
         if self._control is not None:

@@ -33,7 +33,7 @@ _NODE_PORTS: Final = node_port_rules.RANGE.network_address.packed[:2]
 class ConntrackQuota:
     def __init__(self, plane: PacketPlane, netns: Path | None) -> None:
         """`netns` is the node's network namespace, or None for the current one."""
-        self._sweep = ConntrackSweep(plane.maps, plane.program, _delete)
+        self._sweep = ConntrackSweep(plane.maps, plane.program, delete_kernel_entries)
         self._netns = netns
         self._has_adopted = False
 
@@ -81,5 +81,5 @@ def _tuples_in_kernel() -> Iterator[ConntrackKey]:
             yield ConntrackKey(*reply, is_reply=1)
 
 
-def _delete(keys: list[ConntrackKey]) -> None:
+def delete_kernel_entries(keys: list[ConntrackKey]) -> None:
     conntrack.delete_tuples(conntrack.Tuple._make(key[:-1]) for key in keys)

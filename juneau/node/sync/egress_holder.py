@@ -14,7 +14,8 @@ from juneau.base.asyncio_helpers import in_thread
 from juneau.model.egress_addresses import is_supported_interface
 from juneau.node.features.egress_addresses import EgressAddresses
 from juneau.node.features.nat_gateway_allowlists import Gateway
-from juneau.node.linux import conntrack, local_addresses
+from juneau.node.linux import local_addresses
+from juneau.node.linux.conntrack_quota import delete_kernel_entries
 from juneau.node.linux.local_addresses import LocalAddress
 from juneau.node.node import Node
 from juneau.packetplane.bpf import abi
@@ -80,7 +81,7 @@ class EgressHolder:
         plane = self._node.plane
         flows = plane.maps.opened[abi.ENDPOINT_FLOW_MAP]
         ended = relayed_flows.remove(flows, plane.program.removal_fd, sources, before_ns)
-        conntrack.delete_tuples(conntrack.Tuple._make(key[:-1]) for key in ended)
+        delete_kernel_entries(ended)
 
     def _can_relay(self, address: IPv4Address, vpc_name: str) -> bool:
         vpc = self._node.view.vpcs.get(vpc_name)
