@@ -3,6 +3,8 @@ SHELL := /bin/bash
 PY := .venv/bin/python
 PARALLEL := --dist loadfile --no-loadscope-reorder
 E2E := tests/e2e
+# How many clusters `make e2e` runs at once: 1 or 2. See tests/e2e/shards.py.
+CLUSTERS := 2
 SAMPLE := a_new_version attacks chart credential_broker gateway_egress network_policy services vpcs without_juneau
 # What depends on kind or on versions: the network and kube-proxy, the kubelet and containerd, Helm and admission.
 ON_KIND := attacks cluster first_steps_on_kind gateway_egress local_traffic_policy vpcs
@@ -16,7 +18,9 @@ unexport PYTHONDONTWRITEBYTECODE
 # Where tests/durations.py records each test. A target that calls another one passes its own file on.
 export JUNEAU_DURATIONS := $(or $(JUNEAU_DURATIONS),$(CURDIR)/build/durations/$(firstword $(MAKECMDGOALS))-$(shell date +%Y%m%d-%H%M%S 2>/dev/null).tsv)
 # These targets build Kubernetes from source; see e2e/binaries.
-e2e e2e-api e2e-policy e2e-cluster-policy e2e-kind scale: export JUNEAU_KUBERNETES ?= newest
+e2e e2e-api e2e-policy e2e-cluster-policy scale: export JUNEAU_KUBERNETES ?= newest
+# On kind, only the conformance tests need that build, and KIND_TESTS has none.
+e2e-kind: export JUNEAU_KUBERNETES ?= $(if $(ARGS),newest,packaged)
 
 .PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak clean
 
@@ -173,13 +177,13 @@ scale:
 	@scripts/setup test bench
 	@binaries=$$(e2e/binaries) && $(PY) -m bench.scale $$binaries $(ARGS)
 
-## e2e     a Kubernetes cluster with two nodes on this machine, and all tests that need one; the first time it builds the newest Kubernetes
+## e2e     all tests that need Kubernetes nodes, on two clusters on this machine; the first time it builds the newest Kubernetes
 e2e: setup-e2e
-	@$(PY) -m pytest -v -m cluster --timeout 600 $(E2E) $(ARGS)
+	@$(PY) -m pytest -v -m cluster --timeout 600 $(if $(filter 1,$(CLUSTERS)),,-n $(CLUSTERS) --dist loadgroup) $(E2E) $(ARGS)
 
 ## e2e-sample  a cluster of two nodes from packaged programs: installation, upgrade and the main features
 e2e-sample:
-	@$(MAKE) --no-print-directory e2e JUNEAU_KUBERNETES=packaged ARGS="-m 'cluster and not conformance' $(ARGS)" \
+	@$(MAKE) --no-print-directory e2e CLUSTERS=1 JUNEAU_KUBERNETES=packaged ARGS="-m 'cluster and not conformance' $(ARGS)" \
 	  E2E="$(patsubst %,tests/e2e/test_%.py,$(SAMPLE))"
 
 ## e2e-policy  all of Kubernetes' own tests of NetworkPolicy, inside a Vpc; `make e2e` runs four of them

@@ -88,8 +88,20 @@ class Client:
 
     def make_namespace(self, name: str) -> None:
         """Make a namespace in which Pods can be created."""
+        is_terminating = f"--field-selector=metadata.name={name},status.phase=Terminating"
+        if self.kubectl("get", "namespaces", is_terminating, "-o=name"):
+            self.kubectl("delete", "namespace", name, "--ignore-not-found")
+
         self.kubectl("create", "namespace", name)
         self.kubectl("wait", "--for=create", f"-n={name}", "serviceaccount/default")
+
+    def delete_namespace(self, name: str) -> None:
+        """Delete a namespace, and wait only until its Pods and Services are gone.
+
+        Kubernetes would wait 5 s before it begins to delete them.
+        """
+        self.kubectl("delete", "namespace", name, "--wait=false")
+        self.kubectl("delete", "pods,services", "--all", f"-n={name}")
 
     def load(self, image: Path) -> None:
         """Import an image from its archive on all nodes."""

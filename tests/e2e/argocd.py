@@ -105,7 +105,7 @@ def running(cluster: Client, folder: Path) -> Iterator[ArgoCd]:
         start("argocd-application-controller", program, f"--namespace={_NAMESPACE}", *servers)
         yield ArgoCd(cluster, folder / "repository")
         cluster.kubectl("delete", "applications", "--all", f"-n={_NAMESPACE}")  # a failed test leaves some
-    cluster.kubectl("delete", "namespace", _NAMESPACE)
+    cluster.delete_namespace(_NAMESPACE)
 
 
 def _install(cluster: Client) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -16,11 +17,26 @@ import pytest
 from e2e.cluster.client import LOGS, Client, made_by
 from e2e.cluster.cluster import Cluster
 from e2e.kind.cluster import KindCluster
-from tests.e2e import earlier_release, greeting_service, images, node_state, phases, shop_example, tenants
+from tests.e2e import (
+    earlier_release,
+    greeting_service,
+    images,
+    node_state,
+    phases,
+    shards,
+    shop_example,
+    tenants,
+)
 from tests.e2e.doc_commands import follow
 from tests.waiting import wait_until_gone
 
 _PROJECT: Final = Path(__file__).parents[2]
+_LOGS: Final = LOGS / os.environ.get("PYTEST_XDIST_WORKER", "")
+"""Each worker has its own cluster."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    shards.assign(item)
 
 
 @pytest.hookimpl(trylast=True)
@@ -43,7 +59,7 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
     fixtures = getattr(node, "funcargs", None) or {}
     if node.session.testsfailed == 1 and "cluster" in fixtures:
         with suppress(FileNotFoundError):  # An error in this hook would end the whole run.
-            fixtures["cluster"].keep_logs(LOGS / "first-failure")
+            fixtures["cluster"].keep_logs(_LOGS / "first-failure")
 
 
 @pytest.fixture(scope="session")
@@ -53,8 +69,8 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | KindCluster]:
         _say(request, f"cluster up in {time.monotonic() - began:.0f} s")
         yield running
         if request.session.testsfailed:
-            running.keep_logs(LOGS / "end")
-            _say(request, f"logs of the cluster: {LOGS}")
+            running.keep_logs(_LOGS / "end")
+            _say(request, f"logs of the cluster: {_LOGS}")
         began = time.monotonic()
     _say(request, f"cluster down in {time.monotonic() - began:.0f} s")
 
@@ -138,17 +154,16 @@ def vpcs(request: pytest.FixtureRequest, juneau: Client) -> Iterator[Client]:
     yield juneau
 
     may_be_damaged = request.session.testsfailed > failures_before
-    if may_be_damaged or not phases.is_vpcs_needed_after(request.path, request.session.items):
+    items = shards.items_on_the_cluster_of(request.path, request.session.items)
+    if may_be_damaged or not phases.is_vpcs_needed_after(request.path, items):
         tenants.delete(juneau)
 
 
 def _say(request: pytest.FixtureRequest, text: str) -> None:
     """Print a line between those of the tests."""
-    manager = request.config.pluginmanager
-    capture, reporter = manager.getplugin("capturemanager"), manager.getplugin("terminalreporter")
+    capture = request.config.pluginmanager.getplugin("capturemanager")
     with capture.global_and_fixture_disabled():
-        reporter.ensure_newline()
-        reporter.write_line(text)
+        print(f"\n{text}", file=sys.stderr, flush=True)  # xdist discards a worker's stdout
 
 
 @pytest.fixture

@@ -42,8 +42,7 @@ def shop(cluster: Client) -> Iterator[None]:
         _wait(cluster, "condition=Ready", "pod", *(each["metadata"]["name"] for each in pods))
         yield
     finally:
-        cluster.kubectl("delete", "pods,services", "--all", _HERE)
-        cluster.kubectl("delete", "namespace", NAMESPACE, "--wait=false")
+        cluster.delete_namespace(NAMESPACE)
         for each in reversed(list(_networks())):
             cluster.kubectl("delete", each["kind"], each["metadata"]["name"], "--ignore-not-found")
 

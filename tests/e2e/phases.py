@@ -1,4 +1,4 @@
-"""The order of the files. All run on one cluster, so each phase says what a file may leave behind.
+"""The order of the files. They share a cluster, so each phase says what a file may leave behind.
 
 A file gets all that it needs from fixtures, so any selection of files can run.
 """

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from itertools import product
@@ -41,7 +43,10 @@ def create(cluster: Client) -> None:
 
 
 def exist(cluster: Client) -> bool:
-    return bool(cluster.kubectl("get", "namespace", NAMESPACE, "--ignore-not-found", "-o=name"))
+    phase = cluster.kubectl(
+        "get", "namespace", NAMESPACE, "--ignore-not-found", "-o=jsonpath={.status.phase}"
+    )
+    return phase == "Active"
 
 
 def reset(cluster: Client) -> None:
@@ -73,8 +78,9 @@ def _knows_all_pods(cluster: Client, vpc: str, number: int) -> bool:
 
 def delete(cluster: Client) -> None:
     cluster.kubectl("delete", "vpcendpoints", "--all")
-    for kind in (("namespace", NAMESPACE), ("subnet", *TENANTS), ("vpc", *TENANTS)):
-        cluster.kubectl("delete", *kind)
+    cluster.delete_namespace(NAMESPACE)
+    for kind in ("subnet", "vpc"):
+        cluster.kubectl("delete", kind, *TENANTS)
 
 
 def wait_ready(cluster: Client, *names: str) -> None:
@@ -104,6 +110,13 @@ def call(cluster: Client, pod: str, host: object, *, port: int = 8080, seconds: 
 def try_call(cluster: Client, pod: str, host: object, *, port: int = 8080) -> str:
     """The same, for a call that shall fail or is repeated."""
     return call(cluster, pod, host, port=port, seconds=5)
+
+
+def try_calls(cluster: Client, calls: Sequence[tuple[str, object, int]]) -> list[str]:
+    """Try each (Pod, host, port) at the same time, because a call that fails waits for its timeout."""
+    with ThreadPoolExecutor(len(calls)) as pool:
+        answers = [pool.submit(try_call, cluster, pod, host, port=port) for pod, host, port in calls]
+    return [answer.result() for answer in answers]
 
 
 def wait_reached(cluster: Client, pod: str, host: object, name: str, *, port: int = 8080) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import pytest
@@ -88,10 +89,12 @@ def test_the_network_of_the_cluster_and_of_other_tenants_is_out_of_reach(attacke
     }
     assert call(attacker, _ATTACKER, address(2)) == "blue2"
     before = _drops(attacker)
-    answers = {
-        what: run(attacker, _ATTACKER, "nc", "-z", "-v", "-w2", str(host), str(port), check=False)
-        for what, (host, port) in targets.items()
-    }
+
+    def connect(target: tuple[object, int]) -> str:
+        return run(attacker, _ATTACKER, "nc", "-z", "-v", "-w2", *map(str, target), check=False)
+
+    with ThreadPoolExecutor() as pool:  # each attempt waits for its timeout
+        answers = dict(zip(targets, pool.map(connect, targets.values()), strict=True))
     assert {what: text for what, text in answers.items() if "succeeded" in text} == {}
     assert {"bpf.no_route", "bpf.arp_unknown"} <= _refused(attacker, before)
 

@@ -104,7 +104,7 @@ def test_every_name_and_address_leads_where_it_did(juneau: Client, tmp_path: Pat
     assert "192.0.2.0/24" in juneau.kubectl("get", f"routetable/{NAMESPACE}", "-o=jsonpath={.spec.routes}")
     wait_until(lambda: "no problem found" in faults.plugin(juneau, "audit", None))
     wait_until(lambda: "greeting: version 1.0 runs on" in faults.plugin(juneau, "audit"))
-    juneau.kubectl("delete", "namespace", NAMESPACE)
+    juneau.delete_namespace(NAMESPACE)
     juneau.kubectl("delete", "vpcendpoint", *APPS)
     for kind in ("dnsrecord", "dnszone", "subnet", "vpc"):
         juneau.kubectl("delete", kind, NAMESPACE)

@@ -50,7 +50,8 @@ def tenant(juneau: Client) -> Iterator[Client]:
     node.run("ip", "route", "add", _OUTSIDE, "via", via)
     yield juneau
     node.run("ip", "route", "delete", _OUTSIDE)
-    for kind in ("namespace", "subnet", "vpc"):
+    juneau.delete_namespace(_NAME)
+    for kind in ("subnet", "vpc"):
         juneau.kubectl("delete", kind, _NAME)
 
 

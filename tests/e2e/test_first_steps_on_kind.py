@@ -43,5 +43,5 @@ def test_two_vpcs_have_the_same_address(cluster_with_image):
         cluster.kubectl(
             "wait", f"-n={name}", "--for=delete", "networkinterface/web.eth0", "networkendpoint/web.eth0"
         )
-        cluster.kubectl("delete", f"namespace/{name}")
+        cluster.delete_namespace(name)
         cluster.kubectl("delete", f"subnet/{name}", f"vpc/{name}")

@@ -50,7 +50,7 @@ def test_probes_and_hooks_of_pods_with_equal_addresses(vpcs: Client) -> None:
         _pass(vpcs, green, blue)
     restarts = "-o=jsonpath={.items[*].status.containerStatuses[*].restartCount}"
     assert set(vpcs.kubectl("get", "pods", f"-n={_NAMESPACE}", restarts).split()) == {"0"}
-    vpcs.kubectl("delete", "namespace", _NAMESPACE)
+    vpcs.delete_namespace(_NAMESPACE)
 
 
 def _probed(vpc: str, node: str) -> Object:

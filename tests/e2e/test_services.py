@@ -8,7 +8,7 @@ from e2e.cluster.client import Client
 from tests.e2e.greeting_service import COUNT_PORT, PORT, SAMPLE_PORT
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
-from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, try_call, wait_reached, wait_ready
+from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, try_calls, wait_reached, wait_ready
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -81,11 +81,14 @@ def test_a_vpc_endpoint_opens_one_service_and_nothing_else(vpcs: Client) -> None
 
     cluster_ip = vpcs.kubectl("get", "service", "nginx", f"-n={NAMESPACE}", "-o=jsonpath={.spec.clusterIP}")
     backend_ip = vpcs.kubectl("get", "pod", "nginx", f"-n={NAMESPACE}", "-o=jsonpath={.status.podIP}")
-    for closed, port in ((cluster_ip, 80), (backend_ip, 8080), ("10.80.255.3", 80)):
-        assert "curl: (" in try_call(vpcs, "guest", closed, port=port)
-    assert "curl: (" in try_call(
-        vpcs, f"{BLUE}1", "10.80.255.2", port=80
-    )  # it is an address of the other VPC
+    closed = [
+        ("guest", cluster_ip, 80),
+        ("guest", backend_ip, 8080),
+        ("guest", "10.80.255.3", 80),
+        (f"{BLUE}1", "10.80.255.2", 80),  # it is an address of the other VPC
+    ]
+    for call, answer in zip(closed, try_calls(vpcs, closed), strict=True):
+        assert "curl: (" in answer, call
 
     vpcs.kubectl("delete", "pod", "nginx", "guest", f"-n={NAMESPACE}")
     vpcs.kubectl("wait", "--for=condition=Ready=False", "vpcendpoint/nginx")

@@ -22,7 +22,7 @@ from tests.e2e.tenants import (
     address,
     call,
     run,
-    try_call,
+    try_calls,
     wait_ready,
 )
 from tests.waiting import wait_until
@@ -72,8 +72,8 @@ def test_pods_reach_those_of_their_own_vpc_on_every_node(vpcs: Client, vpc: str)
 
 def test_pods_do_not_reach_those_of_another_vpc(vpcs: Client) -> None:
     assert call(vpcs, "green1", ONLY_GREEN) == call(vpcs, "green2", ONLY_GREEN) == "green-only"
-    for number in NUMBERS:
-        assert "curl: (" in try_call(vpcs, f"blue{number}", ONLY_GREEN)
+    for answer in try_calls(vpcs, [(f"blue{number}", ONLY_GREEN, 8080) for number in NUMBERS]):
+        assert "curl: (" in answer
 
 
 def test_each_vpc_resolves_its_own_names(vpcs: Client) -> None:
@@ -137,9 +137,13 @@ def test_ordinary_pods_reach_a_pod_in_each_vpc_through_endpoints(vpcs: Client) -
 def test_no_packet_for_a_vpc_leaves_by_the_default_route_of_a_node(vpcs: Client) -> None:
     """The tests above have sent packets to all kinds of addresses."""
     cluster_ip = "-o=jsonpath={.spec.clusterIP}"
+    calls = []
     for vpc in TENANTS:  # kube-proxy would DNAT these connections
         service_ip = vpcs.kubectl("get", "service", f"metrics-{vpc}", f"-n={NAMESPACE}", cluster_ip)
-        assert "curl: (" in try_call(vpcs, "ordinary1", service_ip, port=80)
+        calls.append(("ordinary1", service_ip, 80))
+    for answer in try_calls(vpcs, calls):
+        assert "curl: (" in answer
+
     flows = [node.run("nft", "list set netdev e2e flows").stdout for node in vpcs.nodes]
     assert [_leaving(node) for node in vpcs.nodes] == [0, 0], "".join(flows)
     for node in vpcs.nodes:  # the counters do count

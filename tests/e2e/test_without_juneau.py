@@ -9,10 +9,18 @@ from tests.e2e import node_state
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod
 from tests.e2e.phases import Phase
+from tests.e2e.shards import SHARDS
 from tests.waiting import wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.REMOVAL
+
+
+@pytest.fixture(
+    autouse=True, params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in SHARDS]
+)
+def _on_every_cluster() -> None:
+    """These tests also find what the earlier files have left."""
 
 
 def test_nodes_are_as_before_and_ordinary_pods_notice_nothing(

@@ -67,7 +67,7 @@ def call_back(cluster: Client) -> str:
 
 
 def delete(cluster: Client) -> None:
-    cluster.kubectl("delete", "namespace", NAMESPACE)
+    cluster.delete_namespace(NAMESPACE)
     for kind in ("vpcendpoint", "subnet", "vpc"):
         cluster.kubectl("delete", kind, *_BACKENDS)
 
