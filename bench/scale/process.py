@@ -131,7 +131,7 @@ class _FullNode:
         await self._reconciler.wait_synced()
         match command.split():
             case ["compare"]:
-                await self._reconciler._compare("compare the maps")
+                await self._reconciler._resync("compare the maps")
             case ["await", subnet, address]:
                 key = abi.ArpKey(self._node.view.subnets[subnet].vni, IPv4Address(address).packed).pack()
                 await until(lambda: key in self._maps[abi.ARP_TABLE.name].held)

@@ -280,14 +280,7 @@ class Node:
             return [*self._host_network.take_restored(), *(repair.what for repair in repairs)]
 
     async def _needed_repairs(self) -> list[Repair]:
-        """Return a repair for each of our rules, routes and tables that the kernel lacks."""
-        repairs = await self._missing_routes_and_rules()
-        for feature in self.features:
-            repairs += await feature.missing()
-        return repairs
-
-    async def _missing_routes_and_rules(self) -> list[Repair]:
-        """Return a repair for each missing route or firewall rule, of the host or of the worker processes.
+        """Return a repair for each of our rules, routes and tables that the kernel lacks.
 
         Reading them from the kernel is expensive, so return [] unless a write has failed or a check is due.
         """
@@ -296,7 +289,7 @@ class Node:
             self._host_namespaces if worker_rules is None else {*self._host_namespaces, self.workers.netns}
         )
         now = self._loop.time()
-        has_failed_writes = bool(self.problems or self.workers.problems)
+        has_failed_writes = any(writer.problems for writer in (self, self.workers, *self.features))
         if not has_failed_writes and not self._drift.is_check_due(namespaces, now):
             return []
 
@@ -307,6 +300,8 @@ class Node:
             if not are_intact:
                 what = f"rules of the nftables table {worker_rules.table}"
                 repairs.insert(0, Repair(what, self.workers.write_rules))
+        for feature in self.features:
+            repairs += await feature.missing()
 
         if not repairs:
             self._drift.record_intact(now)

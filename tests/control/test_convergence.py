@@ -174,7 +174,7 @@ class RunningNode:
 
     async def watches_as(self, other):
         """A node goes on watching a Vpc that it has left until its next review."""
-        await self.reconciler._selection.review()
+        await self.reconciler._watches.review()
         return [*self.reconciler.informer.selectors()] == [*other.reconciler.informer.selectors()]
 
     @property

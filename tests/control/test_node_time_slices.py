@@ -100,7 +100,7 @@ async def test_the_backends_of_a_shared_service_are_read_once_in_time_slices(clu
     ):
         await cluster.write(shared)
         await node.until(lambda: ("default", "web") in node.node.view.services)
-        await node.follower._selection.review()
+        await node.follower._watches.review()
         assert max(counts) <= FEW < COUNT == sum(counts)
 
 

@@ -458,6 +458,18 @@ def test_nothing_leaves_after_a_firewall_reload_until_the_rules_are_restored(nod
     wait_until(lambda: arrives(nodes, "blue"))
 
 
+def test_a_change_that_keeps_the_addresses_rewrites_no_rule(nodes):
+    def rewrites(flow_log):
+        listing = "nft --handle list chain ip juneau_egress source"  # a rewritten rule has a new handle
+        before = nodes.shell("two", listing)
+        nodes.apply(Vpc, "blue", egressAddresses=[BLUE], flowLog=flow_log)
+        nodes.settle()
+        return nodes.shell("two", listing) != before
+
+    # The periodic resync also writes the rules, and may coincide with one of the changes.
+    assert sum(map(rewrites, ["DenialsAndEgress", None] * 2)) <= 1
+
+
 def test_the_ip_rule_is_restored(nodes):
     nodes.shell("two", "ip rule delete priority 88")
     wait_until(lambda: "fwmark 0x10/0x10 blackhole" in nodes.shell("two", "ip rule list priority 88"))

@@ -177,9 +177,15 @@ class Feature(Generic[_K]):
         If it raises PlaneError, the node tries these keys again.
         """
 
+    @property
+    def problems(self) -> dict[str, str]:
+        """The current failures to write this feature's kernel state, by readiness check."""
+        return {}
+
     async def missing(self) -> list[Repair]:
         """Return a Repair for each piece of this feature's kernel state, such as nftables rules, that another
-        process has removed. The node calls it twice a second.
+        process has removed. The node calls it when the host's links, routes or rules have changed, and while
+        the feature has `problems`.
         """
         return []
 

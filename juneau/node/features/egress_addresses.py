@@ -52,8 +52,12 @@ class EgressAddresses(Feature[str]):
         return [_ALL]
 
     async def apply_change(self, view: ClusterView, versions: Sequence[Any]) -> Iterable[str]:
-        is_affected = await super().apply_change(view, versions)
-        return await self.apply_all(view) if is_affected else ()
+        if not await super().apply_change(view, versions):
+            return ()
+
+        # Most changes of a Vpc leave its addresses alone, and the rules depend on nothing else.
+        are_rules_current = not self._error and self.sources.keys() == egress_addresses.usable(view).keys()
+        return [_ALL] if are_rules_current else await self.apply_all(view)
 
     async def apply_all(self, view: ClusterView) -> Iterable[str]:
         """Write the rules before the map entries, so BPF never uses a source that means another address."""

@@ -122,7 +122,7 @@ class Dnat:
         """
         if self._is_known and self._is_needed and changed:
             if not self._written:
-                await self._compare(only=[*self._owned.get(NODE, ()), *changed[:AT_ONCE]])
+                await self._resync(only=[*self._owned.get(NODE, ()), *changed[:AT_ONCE]])
             await self._try_commit(changed[:AT_ONCE])
             self._backlog |= dict.fromkeys(changed[AT_ONCE:])
             if self._backlog and self._writing is None:
@@ -132,7 +132,7 @@ class Dnat:
 
     async def restore(self) -> None:
         """Resync all elements and rules with the kernel. Raises PlaneError."""
-        await self._compare()
+        await self._resync()
 
     async def is_there(self) -> bool:
         """Return False if another process has flushed a chain or a map, or if the last write failed. Raises
@@ -165,7 +165,7 @@ class Dnat:
     def _is_needed(self) -> bool:
         return any(owner != NODE for owner in self._owned)
 
-    async def _compare(self, only: Sequence[Element] | None = None) -> None:
+    async def _resync(self, only: Sequence[Element] | None = None) -> None:
         """Resync the kernel's table with what the Services want, or remove it if they want nothing.
 
         With `only`, an element that the kernel lacks is added only if it is in `only`. Those that the kernel

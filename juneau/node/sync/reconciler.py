@@ -117,7 +117,7 @@ class NodeReconciler:
         """Whether changed objects are added to the work queue. It is False until the first view is being
         built, because that view includes all earlier changes.
         """
-        self._selection = WatchUpdater(self._informer, self._watch_scope, self._queue)
+        self._watches = WatchUpdater(self._informer, self._watch_scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
 
@@ -164,7 +164,7 @@ class NodeReconciler:
             await self._informer.wait_synced()
             if self._watches_only_used_vpcs and not self._attached.is_set():
                 # Use the wait for the node to list the objects of the VPCs that its Pods use.
-                await self._selection.complete()
+                await self._watches.complete()
             self._listed.set()
 
             # During an upgrade, the previous daemon controls the node until `attach` is called.
@@ -173,7 +173,7 @@ class NodeReconciler:
 
             for _ in range(_WORKERS):
                 group.create_task(self._work())
-            group.create_task(self._selection.run())
+            group.create_task(self._watches.run())
             group.create_task(self._repair())
             try:
                 await self._keep_restoring()
@@ -207,7 +207,7 @@ class NodeReconciler:
         version by kind. `view_age_s` is for how long changes could not reach the node, or 0.
         """
         seen = {kind.__name__: version for kind, version in self._informer.seen.items()}
-        parts = self._queue, self._selection, self.policy_barrier
+        parts = self._queue, self._watches, self.policy_barrier
         is_idle = self._synced.is_set() and all(part.is_idle for part in parts)
         return {"idle": is_idle, "seen": seen, "view_age_s": self._informer.age_s}
 
@@ -311,13 +311,13 @@ class NodeReconciler:
     async def _first_view(self) -> ClusterView:
         """Build the node's first model of the cluster from the informer cache, and start to queue changes."""
         if self._watches_only_used_vpcs:
-            await self._selection.complete()  # starts the watches for the VPCs that the node uses
+            await self._watches.complete()  # starts the watches for the VPCs that the node uses
         self._is_queueing = True
         while True:
             view = self._empty_view()
             await view_builder.fill(view, self._informer.objects)
             # A change during `fill` may require more watches. If `complete` has added any, build again.
-            if not self._watches_only_used_vpcs or not await self._selection.complete():
+            if not self._watches_only_used_vpcs or not await self._watches.complete():
                 return view
 
     async def _sync(self) -> None:
@@ -337,16 +337,16 @@ class NodeReconciler:
 
         for pod in self._informer.objects.all(res.Pod):
             await self._reserve_own_ports(pod.key, pod)
-        await self._compare("connect the interfaces of Pods")
+        await self._resync("connect the interfaces of Pods")
         self._synced.set()
 
     async def _repair(self) -> None:
         while True:
             await asyncio.sleep(_REPAIR_S)
             if self._watches_only_used_vpcs:
-                await self._selection.review()
+                await self._watches.review()
             await self._restore()  # first, because the resync needs the link to the host
-            await self._compare("resync maps and filters")
+            await self._resync("resync maps and filters")
 
     async def _keep_restoring(self) -> None:
         while True:
@@ -369,7 +369,7 @@ class NodeReconciler:
             self._restorations += 1
             log.warning("restored what another process has removed: %s", "; ".join(restored))
 
-    async def _compare(self, what: str) -> None:
+    async def _resync(self, what: str) -> None:
         """Bring the node in line with the view and the known Pod interfaces. A PlaneError is only logged,
         with the prefix `what`.
 
@@ -423,11 +423,7 @@ class NodeReconciler:
 
         # The object may need those of a VPC that the node does not watch yet. `must_wait` then starts those
         # watches, and queues the key again once their objects are applied.
-        if (
-            self._watches_only_used_vpcs
-            and resource is not None
-            and await self._selection.must_wait(resource)
-        ):
+        if self._watches_only_used_vpcs and resource is not None and await self._watches.must_wait(resource):
             return
 
         if key.kind == NetworkEndpoint.__name__:
