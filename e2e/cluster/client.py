@@ -96,12 +96,15 @@ class Client:
         self.kubectl("wait", "--for=create", f"-n={name}", "serviceaccount/default")
 
     def delete_namespace(self, name: str) -> None:
-        """Delete a namespace, and wait only until its Pods and Services are gone.
+        """Delete a namespace, and wait only until it uses no Subnet any more. juneau must be installed.
 
-        Kubernetes would wait 5 s before it begins to delete them.
+        Kubernetes would wait 5 s before it begins to delete the Pods.
         """
         self.kubectl("delete", "namespace", name, "--wait=false")
-        self.kubectl("delete", "pods,services", "--all", f"-n={name}")
+        self.kubectl("delete", "statefulsets,pods,services", "--all", f"-n={name}")
+
+        # Those of a StatefulSet outlive its Pods.
+        self.kubectl("wait", "--for=delete", "networkinterfaces", "--all", f"-n={name}")
 
     def load(self, image: Path) -> None:
         """Import an image from its archive on all nodes."""

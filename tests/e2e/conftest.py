@@ -54,8 +54,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.fail("it needs Kubernetes from source (set JUNEAU_KUBERNETES=newest)", pytrace=False)
 
 
-def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
-    """Keep the logs at the first failure, before fixtures delete the Pods that wrote them."""
+def pytest_exception_interact(
+    node: pytest.Item | pytest.Collector, report: pytest.TestReport | pytest.CollectReport
+) -> None:
+    """Show each error at once. At the first, keep the logs before fixtures delete their Pods."""
+    # pytest shows them only at the end of the run, which may be half an hour away.
+    errors = (line for line in report.longreprtext.splitlines() if line.startswith("E "))
+    print("", *errors, sep="\n", file=sys.stderr, flush=True)
+
     fixtures = getattr(node, "funcargs", None) or {}
     if node.session.testsfailed == 1 and "cluster" in fixtures:
         with suppress(FileNotFoundError):  # An error in this hook would end the whole run.
