@@ -13,7 +13,8 @@ _SHOW: Final = """
   ip rule
   tc qdisc show | grep -E 'clsact|ingress'
 } | grep -vE 'veth|cni0'
-nft list ruleset 2>&1 | grep -E 'juneau|169.254.77|14789'
+# kube-proxy flushes the chains of a deleted Service, but removes them only at its next sync, within an hour.
+nft list ruleset 2>&1 | grep -E 'juneau|169.254.77|14789' | grep -vE 'chain (service|endpoint)-'
 find /etc/cni /opt/cni /sys/fs/bpf ! -name maps.debug ! -name progs.debug
 find /run /var/lib /var/cache /tmp -maxdepth 1 -name '*juneau*' 2>/dev/null |
   while read -r found; do [ "$(ls -A "$found")" = state ] || echo "$found"; done
