@@ -30,14 +30,16 @@ HITLESS_ROLLOUTS = (
 )
 """A deleted daemon waits only 15 s for its successor, so these must not run beside a CPU-bound file."""
 
+FIRST_FILES = (*CPU_BOUND, *HITLESS_ROLLOUTS, "test_outages.py")
+"""The files of one shard never overlap. The last one is here so that both shards take equally long."""
+
 
 def assign(item):
     """Give a test the shard of its file, unless it has chosen one."""
     if item.get_closest_marker("xdist_group"):
         return
 
-    # The files of one shard never run at the same time.
-    is_first = len(SHARDS) == 1 or item.path.name in CPU_BOUND + HITLESS_ROLLOUTS
+    is_first = len(SHARDS) == 1 or item.path.name in FIRST_FILES
     item.add_marker(pytest.mark.xdist_group(FIRST if is_first else SECOND))
 
 

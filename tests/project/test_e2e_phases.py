@@ -10,7 +10,7 @@ import pytest
 
 from tests.doc_blocks import ROOT
 from tests.e2e.phases import Phase, is_vpcs_needed_after
-from tests.e2e.shards import CPU_BOUND, HITLESS_ROLLOUTS
+from tests.e2e.shards import FIRST_FILES
 
 
 def item(path, phase, *fixtures):
@@ -46,6 +46,6 @@ def test_two_workers_share_the_files_and_each_removes_juneau_last():
 
     removal = "test_without_juneau.py"
     assert first[-1] == second[-1] == removal
-    assert set(first) == {*CPU_BOUND, *HITLESS_ROLLOUTS, removal}
+    assert set(first) == {*FIRST_FILES, removal}
     assert set(first) & set(second) == {removal}
     assert {*first, *second} == {path.name for path in ROOT.glob("tests/e2e/test_*.py")}
