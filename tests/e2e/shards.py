@@ -1,5 +1,4 @@
-"""Which files run on which cluster. Tests mostly wait for Kubernetes, so `make e2e` runs two clusters at
-once.
+"""Which files run on which of the two clusters of `make e2e`. Decision 0063 says why there are two.
 
 Each of xdist's workers starts a cluster of its own, and runs the files of one shard on it.
 """
