@@ -289,7 +289,8 @@ class Node:
             self._host_namespaces if worker_rules is None else {*self._host_namespaces, self.workers.netns}
         )
         now = self._loop.time()
-        has_failed_writes = any(writer.problems for writer in (self, self.workers, *self.features))
+        feature_problems = [feature.problems for feature in self.features]
+        has_failed_writes = any([self.problems, self.workers.problems, *feature_problems])
         if not has_failed_writes and not self._drift.is_check_due(namespaces, now):
             return []
 
