@@ -119,6 +119,11 @@ class Node:
         return next(feature for feature in self.features if isinstance(feature, kind))
 
     @property
+    def feature_problems(self) -> dict[str, str]:
+        """The current failures to write the features' kernel state, by readiness check."""
+        return {check: cause for feature in self.features for check, cause in feature.problems.items()}
+
+    @property
     def is_idle(self) -> bool:
         """Whether no tenant has a backlog of map entries that other tenants' changes have deferred."""
         return not self._deferred_write_tasks
@@ -289,8 +294,7 @@ class Node:
             self._host_namespaces if worker_rules is None else {*self._host_namespaces, self.workers.netns}
         )
         now = self._loop.time()
-        feature_problems = [feature.problems for feature in self.features]
-        has_failed_writes = any([self.problems, self.workers.problems, *feature_problems])
+        has_failed_writes = bool(self.problems or self.workers.problems or self.feature_problems)
         if not has_failed_writes and not self._drift.is_check_due(namespaces, now):
             return []
 

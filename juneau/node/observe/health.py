@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from juneau.node.features.node_ports import NodePorts
 from juneau.node.node import Node
 
 MAX_LAG_S: Final = 5.0
@@ -68,7 +67,7 @@ class Health:
             "cni": self.cni_problem(),
             **self._node.problems,
             **self._node.workers.problems,
-            **self._node.feature(NodePorts).problems,
+            **self._node.feature_problems,
         }
 
     def _why_unread(self) -> str:
