@@ -88,6 +88,7 @@ class Client:
 
     def make_namespace(self, name: str) -> None:
         """Make a namespace in which Pods can be created."""
+        # `delete_namespace` returns while the namespace still terminates. This deletion waits for its end.
         is_terminating = f"--field-selector=metadata.name={name},status.phase=Terminating"
         if self.kubectl("get", "namespaces", is_terminating, "-o=name"):
             self.kubectl("delete", "namespace", name, "--ignore-not-found")
