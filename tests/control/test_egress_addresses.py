@@ -16,7 +16,7 @@ from juneau.control.store.server import ApiServer
 from juneau.services.members import claim_of
 from juneau.services.proxy.service import ProxyService
 from tests.control.cluster import Cluster, node, parse
-from tests.e2e.earlier_release import check_out
+from tests.e2e.earlier_release import BEFORE_EGRESS_ADDRESSES, check_out
 from tests.manifest_text import ours, subnet, vpc
 
 ADDRESS = "192.0.2.50"
@@ -142,7 +142,7 @@ async def test_the_id_follows_each_change_and_no_claim_is_left(cluster: Cluster)
 
 
 def run_earlier(folder, socket):
-    check_out(folder)
+    check_out(folder, BEFORE_EGRESS_ADDRESSES)
     script = Path(__file__).with_name("earlier_controllers.py").read_text()
     return subprocess.check_output([sys.executable, "-c", script, socket], cwd=folder, text=True, timeout=100)
 

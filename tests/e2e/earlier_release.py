@@ -17,17 +17,18 @@ from e2e.cluster.client import Client
 from tests.doc_blocks import ROOT
 from tests.e2e.objects import ours
 
-EARLIER: Final = "be642acb2176a66ff92040772fc88d139ab84be7"
+EARLIER: Final = "67f9699bdbc91ee8f98653d37ace97491ba5301a"
+BEFORE_EGRESS_ADDRESSES: Final = "be642acb2176a66ff92040772fc88d139ab84be7"  # 0.6.0
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
 
-def check_out(source: Path) -> str:
-    """Write the files of the earlier release into the new folder `source`, and return their commit."""
+def check_out(source: Path, commit: str = EARLIER) -> str:
+    """Write the files of an earlier release into the new folder `source`, and return their commit."""
     source.mkdir()
-    archive = subprocess.run(["git", "archive", EARLIER], cwd=ROOT, stdout=subprocess.PIPE, check=False)
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=False)
     assert archive.returncode == 0, "this clone lacks an earlier commit (try: git fetch --unshallow)"
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
-    return EARLIER
+    return commit
 
 
 def wait_for_new_controllers(cluster: Client) -> None:

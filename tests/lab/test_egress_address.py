@@ -25,7 +25,7 @@ from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import open_map
 from tests.doc_blocks import block
-from tests.e2e.earlier_release import check_out
+from tests.e2e.earlier_release import BEFORE_EGRESS_ADDRESSES, check_out
 from tests.lab.gateway_lab import exchange
 from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -549,7 +549,7 @@ def test_the_address_leads_into_no_subnet(nodes):
 
 
 def test_a_node_that_is_rolled_back_to_0_6_0_fails_closed(nodes, tmp_path):
-    check_out(tmp_path / "0.6.0")
+    check_out(tmp_path / "0.6.0", BEFORE_EGRESS_ADDRESSES)
     nodes.stop_daemon("three")
     nodes.start_daemon("three", tmp_path / "0.6.0")
     try:
