@@ -1,1 +1,1 @@
-"""Builds the manual as a site, with Sphinx. CONTRIBUTING.md says how to add a page."""
+"""Builds the manual as a site, with Sphinx. docs/design/maintaining.md says how to add a page."""

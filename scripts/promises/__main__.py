@@ -74,7 +74,7 @@ def main() -> int:
     if obstacle:
         print(f"promises: no lab ({obstacle}), so JSON output, metrics and routes are checked by name only")
     if lines := check(with_lab=not obstacle):
-        print(*lines, "promises: broken (CONTRIBUTING.md says what to do)", sep="\n")
+        print(*lines, "promises: broken (docs/design/maintaining.md says what to do)", sep="\n")
         return 1
     print("promises: kept")
     return 0

@@ -1,4 +1,4 @@
-"""CONTRIBUTING.md lists the functions that a frame passes, in the order of their calls."""
+"""The source map lists the functions that a frame passes, in the order of their calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from bench.rig.workloads import STREAMS, Client, Handlers
 
 pytestmark = pytest.mark.interpreted
 
-DOC = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text()
+DOC = (Path(__file__).parents[2] / "docs/design/source-map.md").read_text()
 
 
 def journey(title: str) -> list[str]:
@@ -78,7 +78,7 @@ def test_from_a_frame_on_the_tap_to_the_handler() -> None:
 
 def test_the_places_of_rules_exist() -> None:
     root = Path(__file__).parents[2]
-    places = re.findall(r"^\| .* \| `([\w/]+\.\w+)` \|$", (root / "CONTRIBUTING.md").read_text(), re.M)
+    places = re.findall(r"^\| .* \| `([\w/]+\.\w+)` \|$", DOC, re.M)
     assert len(places) > 5
     assert [place for place in places if not (root / place).exists()] == []
 

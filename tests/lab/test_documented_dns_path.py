@@ -1,4 +1,4 @@
-"""CONTRIBUTING.md lists the functions between a Service and its DNS answer, each with its process."""
+"""The source map lists the functions between a Service and its DNS answer, each with its process."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DIG = ("dig", "+short", "@10.80.0.2", "web.default.svc.cluster.local")
 
 def documented() -> list[tuple[str, str]]:
     """Return the process and the function of each step."""
-    page = (ROOT / "CONTRIBUTING.md").read_text()
+    page = (ROOT / "docs/design/source-map.md").read_text()
     rows = re.findall(r"^\| \d+ \| ([\w ]+) \| `([\w.]+)`", page, re.MULTILINE)
     return [(process, f"juneau.{function}") for process, function in rows]
 

@@ -1,4 +1,4 @@
-"""CONTRIBUTING.md lists the functions that start a Pod, in the order of their calls."""
+"""The source map lists the functions that start a Pod, in the order of their calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,12 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreted]
 
-SECTION = (ROOT / "CONTRIBUTING.md").read_text().partition("## The start of a Pod")[2].partition("\n## ")[0]
+SECTION = (
+    (ROOT / "docs/design/source-map.md")
+    .read_text()
+    .partition("## The start of a Pod")[2]
+    .partition("\n## ")[0]
+)
 STEPS = re.findall(r"^\d+\. `([\w.]+)`(\\\*)?", SECTION, re.MULTILINE)
 """The function of each step, and its asterisk if only a cluster calls it."""
 

@@ -1,4 +1,4 @@
-"""What each release has stored on a cluster opens whole. CONTRIBUTING.md says how it was recorded."""
+"""What each release has stored opens whole. docs/design/maintaining.md says how to record it."""
 
 import asyncio
 import json
