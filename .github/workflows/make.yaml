@@ -31,7 +31,7 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0  # the upgrade test installs an earlier commit
           persist-credentials: false
@@ -41,13 +41,13 @@ jobs:
         run: |
           restriction=/proc/sys/kernel/apparmor_restrict_unprivileged_userns  # the runner's kernel is Ubuntu's
           if [ -e "$restriction" ]; then echo 0 >"$restriction"; fi
-      - uses: mamba-org/setup-micromamba@v2  # for Helm, the other Pythons and other programs that Debian lacks
+      - uses: mamba-org/setup-micromamba@v3  # for Helm, the other Pythons and other programs that Debian lacks
         with:
           init-shell: none
           generate-run-shell: false
       - name: Cache the build of Kubernetes
         if: startsWith(inputs.target, 'e2e') && !endsWith(inputs.target, '-sample')
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: ~/.cache/juneau/kubernetes-*
           key: kubernetes-${{ hashFiles('e2e/newest', 'e2e/go.*', 'e2e/conformance/*', 'e2e/coredns/*') }}
@@ -59,7 +59,7 @@ jobs:
           printf '%s\n' '[engine]' 'cgroup_manager = "cgroupfs"' 'events_logger = "file"' >/etc/containers/containers.conf
       - name: Get the image of the other architecture
         if: contains(inputs.target, 'OTHER_IMAGE=')
-        uses: actions/download-artifact@v4
+        uses: actions/download-artifact@v7
         with:
           name: image
           path: dist/other
@@ -67,21 +67,21 @@ jobs:
         run: xargs make <<<"$TARGET"
       - name: Keep the cluster's logs
         if: failure() && startsWith(inputs.target, 'e2e')
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: logs of ${{ inputs.target }}
           path: build/e2e-logs
           if-no-files-found: ignore
       - name: Keep the image
         if: inputs.target == 'image'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: image
           path: dist/juneau-*.tar
           if-no-files-found: error
       - name: Keep the files of the release
         if: startsWith(inputs.target, 'release ')
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: release
           path: dist/release

@@ -15,7 +15,7 @@ jobs:
       version: ${{ steps.names.outputs.version }}
       repository: ${{ steps.names.outputs.repository }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - id: names
@@ -58,7 +58,7 @@ jobs:
       VERSION: ${{ needs.names.outputs.version }}
       REPOSITORY: ${{ needs.names.outputs.repository }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: release
       - run: sha256sum --check SHA256SUMS
