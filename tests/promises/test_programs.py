@@ -1,0 +1,128 @@
+"""For each change in the behaviour of Python programs, the most ordinary program that it could break.
+
+Each test asserts the right result, and `test_programs_on_earlier_release.py` runs it on the latest release
+too. So use only public names of that release, and no helper or fixture of another file. Import a library in
+the test that needs it, and mark that test `slow`. A program that fails on the release needs `right_since`.
+"""
+
+import asyncio
+import contextvars
+import enum
+
+import pytest
+from packaging.version import Version
+
+import juneau
+from juneau.services import VirtualService, VpcService
+from juneau.testing.services import ServiceNetwork
+
+
+class Reason(enum.Enum):
+    """The only reasons for which a program's result may change."""
+
+    SECURITY_FIX = "a security fix"
+    CORRECTED_RESULT = "a corrected result"
+    RESTORED_BEHAVIOUR = "an older behaviour restored"
+
+
+def right_since(version, reason, raises=AssertionError):
+    """Mark a program that must fail with `raises` on the releases before `version`."""
+    is_earlier = Version(juneau.__version__) < Version(version)
+    return pytest.mark.xfail(is_earlier, reason=Reason(reason).value, raises=raises, strict=True)
+
+
+async def ask(host, request=b"", port=7000):
+    """Send `request`, and return all that the server sends until it closes."""
+    reader, writer = await asyncio.open_connection(host, port)
+    try:
+        writer.write(request)
+        return await reader.read()
+    finally:
+        writer.close()
+
+
+# Context variables
+
+
+def test_handlers_see_a_string_that_start_has_set():
+    region = contextvars.ContextVar("region")
+
+    class Shop(VirtualService):
+        tcp_ports = (7000,)
+
+        async def start(self):
+            region.set("north")
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(region.get().encode())
+
+    with ServiceNetwork(Shop) as net:
+        assert net.run(ask("shop"), on=net.pod("blue")) == b"north"
+
+
+def test_handlers_of_a_vpc_service_share_a_list_that_its_start_has_set():
+    visits = contextvars.ContextVar("visits")
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def start(self):
+            visits.set([])
+
+        async def handle_tcp(self, reader, writer):
+            visits.get().append(self.vpc.name)
+            writer.write(" ".join(visits.get()).encode())
+
+    with ServiceNetwork(Shop) as net:
+        answers = [net.run(ask("shop"), on=net.pod(vpc)) for vpc in ("blue", "green", "blue")]
+    assert answers == [b"blue", b"green", b"blue blue"]
+
+
+# Flow control
+
+
+def test_a_feed_that_skips_slow_readers_sends_all_lines_to_a_fast_one():
+    class Feed(asyncio.Protocol):
+        is_slow = False
+
+        def connection_made(self, transport):
+            for _ in range(1000):
+                if not self.is_slow:
+                    transport.write(b"line\n")
+            transport.close()
+
+        def pause_writing(self):
+            self.is_slow = True
+
+    async def feed():
+        server = await asyncio.get_running_loop().create_server(Feed, port=7000)
+        await server.serve_forever()
+
+    with ServiceNetwork(feed) as net:
+        assert net.run(ask("feed"), on=net.pod("blue")) == b"line\n" * 1000
+
+
+# The test kit
+
+
+def test_a_bug_in_stop_fails_a_test():
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(b"open")
+
+        async def stop(self):
+            raise KeyError("orders")
+
+    with pytest.raises(KeyError, match="orders"), ServiceNetwork(Shop) as net:
+        net.run(ask("shop"), on=net.pod("blue"))
+
+
+# Web applications
+
+
+# Workers
+
+
+# The model of the cluster
