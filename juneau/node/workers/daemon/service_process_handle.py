@@ -100,6 +100,8 @@ class ProcessHandle:
         `--reload`.
         """
         self.has_served = False
+        self.has_network = True
+        """False if it was started in an empty network namespace, because its egress rules were missing."""
         self.identified: set[int] = set()
         """The ifindexes for which the process has been sent a Pod's identity that has not been withdrawn
         since.

@@ -596,6 +596,14 @@ class Worker:
             self._own(running)
         self._in_background(self._keep_running())
 
+    def enable_network(self) -> None:
+        """Give new processes a network, and replace one that has none. The egress rules must exist."""
+        self._config = self._config._replace(sandbox=self._config.sandbox._replace(has_network=True))
+        self._progress.set()
+
+    def _lacks_network(self, process: ProcessHandle) -> bool:
+        return self._config.sandbox.has_network and not process.has_network
+
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work, name=f"worker {self.name}")
         self._tasks.add(task)
@@ -630,6 +638,11 @@ class Worker:
                 outcome = f"failed: {error!r}"
                 log.debug("worker %s", self.name, exc_info=True)
 
+            if process is not None and self._lacks_network(process):
+                log.info("worker %s: its egress rules exist now: started again", self.name)
+                process = None
+                continue
+
             has_served = process is not None and process.has_served
             process = None
 
@@ -653,14 +666,18 @@ class Worker:
             delay_s = RESTARTS.after(delay_s)
 
     async def _until_replaced(self, process: ProcessHandle) -> int | None:
-        """Wait until the process needs a successor: it has exited, or its source files have changed under
-        `--reload`.
+        """Wait until the process needs a successor: it has exited, its source files have changed under
+        `--reload`, or it lacks the network that a new process would get.
 
         Return its exit status, or None if that is unknown because an earlier daemon started it. For an
         outdated process that still serves, return 0: it keeps running until its successor is ready.
         """
         await self._until(
-            lambda: process is not self._latest or (process.is_outdated and self._config.reload)
+            lambda: (
+                process is not self._latest
+                or (process.is_outdated and self._config.reload)
+                or self._lacks_network(process)
+            )
         )
 
         if process is self.serving:
@@ -728,6 +745,7 @@ class Worker:
             on_started(pid)
 
         process = ProcessHandle(self, child, connection, tap, resources.pop_all())
+        process.has_network = config.sandbox.has_network
         self._spare_tap = None  # the process has it now
         process.session.write(config)
         return process
