@@ -13,7 +13,7 @@ import pytest
 from packaging.version import Version
 
 import juneau
-from juneau.services import VirtualService, VpcService
+from juneau.services import VirtualService, VpcService, shared
 from juneau.testing.services import ServiceNetwork
 
 
@@ -76,6 +76,39 @@ def test_handlers_of_a_vpc_service_share_a_list_that_its_start_has_set():
     with ServiceNetwork(Shop) as net:
         answers = [net.run(ask("shop"), on=net.pod(vpc)) for vpc in ("blue", "green", "blue")]
     assert answers == [b"blue", b"green", b"blue blue"]
+
+
+@right_since("0.8.0", Reason.SECURITY_FIX)
+@pytest.mark.parametrize("first_use", ["start", "shared"])
+def test_an_error_report_names_no_user_of_another_vpc(first_use):
+    current_report = contextvars.ContextVar("report", default=None)
+
+    def report():
+        """Create the report at its first use, as Sentry does."""
+        if current_report.get() is None:
+            current_report.set({})
+        return current_report.get()
+
+    class Handler:
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(report().setdefault("user", await reader.readline()))
+
+    class WithStart(Handler, VirtualService):
+        async def start(self):
+            report()["service"] = "shop"
+
+    class WithShared(Handler, VpcService):
+        @shared
+        async def pool(self):
+            report()["service"] = "shop"
+            yield
+
+    service = WithStart if first_use == "start" else WithShared
+    with ServiceNetwork(service) as net:
+        assert net.run(ask(service.name, b"alice\n"), on=net.pod("blue")) == b"alice\n"
+        assert net.run(ask(service.name, b"bob\n"), on=net.pod("green")) == b"bob\n"
 
 
 # Flow control

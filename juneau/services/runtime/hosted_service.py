@@ -302,6 +302,7 @@ class HostedService:
         """
         servers = OpenServers(self._host._binder(self, None))
         servers.on_sent_to_node = self.on_sent_to_node
+        servers.handler_context = self._host._context  # the start adds its variables to a copy
         self.servers[ALL_VPCS] = servers
         self.renew_readiness(ALL_VPCS)
 
@@ -330,7 +331,7 @@ class HostedService:
     def _context_of_vpcs(self) -> Context:
         """Return a new `contextvars` context for running the service in a VPC.
 
-        It has the variables that the worker-wide start has set, if there was one.
+        It has the immutable values that the worker-wide start has set, if there was one.
         """
         start_context = self.servers[ALL_VPCS].handler_context if ALL_VPCS in self.servers else None
         base = self._host._context if start_context is None else start_context

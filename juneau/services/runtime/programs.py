@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextvars import copy_context
 from typing import Final
 
 from juneau.base.backoff import RESTARTS
@@ -13,6 +12,7 @@ from juneau.services import members
 from juneau.services.framework import USE_DAEMONSET, VirtualService
 from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.runtime.inherited_context import context_for_vpcs
 from juneau.services.runtime.leftovers import Leftovers
 from juneau.services.runtime.life_cycle import Program, log
 from juneau.sockets.scope import as_start
@@ -34,12 +34,13 @@ class ForWorker(Program):
         self.start_timeout_s = members.start_timeout_of(service)
         self._service = service
         self.leftovers = leftovers
+        self._context_before_start = self.servers.handler_context
         self._told_to_stop: asyncio.Event | None = None
 
     async def _run_until_stop(self, started: Callable[[], None]) -> None:
         """Report that the start has succeeded, and wait for `interrupt`."""
-        # Handlers see the context variables that the start has set.
-        self.servers.handler_context = copy_context()
+        assert self._context_before_start is not None
+        self.servers.handler_context = context_for_vpcs(self._context_before_start, self._service.name)
         self._told_to_stop = asyncio.Event()
         started()
 
