@@ -119,7 +119,7 @@ def documents(results: dict[str, Any]) -> dict[Path, str]:
         ("README.md", "results", machine + _table(short)),
         ("docs/reference/performance.md", "results", machine + "\n".join(_subjects(results))),
         *(
-            (f"docs/{feature.page}", f"results: {name}", results["tables"].get(name, "Not measured.\n"))
+            (feature.page, f"results: {name}", results["tables"].get(name, "Not measured.\n"))
             for name, feature in FEATURES.items()
         ),
     ]

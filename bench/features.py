@@ -19,21 +19,21 @@ _CLEAN_UP_S: Final = 60
 
 class Feature(NamedTuple):
     page: str
-    """Of the manual. It shows the table after `<!-- results: MODULE -->`."""
+    """The path, from the root of the checkout, of the page that shows the table after `<!-- results: MODULE -->`."""
     options: tuple[str, ...] = ()
 
 
 FEATURES: Final = {
-    "endpoint": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
-    "callers": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
-    "gateway": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
-    "egress_address": Feature("reference/networks.md", ("--rounds=7", "--seconds=1")),
-    "egress_failover": Feature("reference/networks.md"),
-    "domains": Feature("reference/networks.md"),
-    "policy": Feature("reference/network-policy.md"),
-    "flow_log": Feature("reference/monitoring.md", ("--rounds=30",)),
-    "simulation": Feature("reference/test-kit.md"),
-    "idle_node": Feature("reference/performance.md", ("--rounds=2",)),
+    "endpoint": Feature("bench/networks.md", ("--rounds=7", "--seconds=1")),
+    "callers": Feature("bench/networks.md", ("--rounds=7", "--seconds=1")),
+    "gateway": Feature("bench/networks.md", ("--rounds=7", "--seconds=1")),
+    "egress_address": Feature("bench/networks.md", ("--rounds=7", "--seconds=1")),
+    "egress_failover": Feature("bench/networks.md"),
+    "domains": Feature("bench/networks.md"),
+    "policy": Feature("docs/reference/network-policy.md"),
+    "flow_log": Feature("docs/reference/monitoring.md", ("--rounds=30",)),
+    "simulation": Feature("docs/reference/test-kit.md"),
+    "idle_node": Feature("docs/reference/performance.md", ("--rounds=2",)),
 }
 
 

@@ -24,7 +24,7 @@ def test_the_stored_run_has_a_table_for_each_feature_and_its_page_shows_it():
     tables = stored()["tables"]
     for name, feature in features.FEATURES.items():
         assert "|---|" in tables[name]
-        assert tables[name] in (ROOT / "docs" / feature.page).read_text()
+        assert tables[name] in (ROOT / feature.page).read_text()
 
 
 def test_a_feature_that_failed_is_reported_and_leaves_no_earlier_figure(monkeypatch):
@@ -35,7 +35,7 @@ def test_a_feature_that_failed_is_reported_and_leaves_no_earlier_figure(monkeypa
     monkeypatch.setattr(features, "python_module", command)
     failed = []
     results = stored() | {"tables": dict(features.measure(["gateway", "domains"], failed, quick=True))}
-    text = document.documents(results)[ROOT / "docs/reference/networks.md"]
+    text = document.documents(results)[ROOT / "bench/networks.md"]
     [failure] = failed
     assert re.fullmatch(r"bench\.gateway: .*: exit 1: no iperf3", failure)
     assert "<!-- results: gateway -->\nNot measured.\n<!-- end -->" in text
@@ -46,7 +46,7 @@ def test_filling_an_empty_section_keeps_the_text_up_to_the_next_one(monkeypatch)
     page = "<!-- results: gateway -->\n{}<!-- end -->\nText.\n<!-- results: domains -->\n{}<!-- end -->\n"
     results = stored() | {"tables": {"gateway": "one\n", "domains": "two\n"}}
     monkeypatch.setattr(document.Path, "read_text", lambda _: page.format("", ""))
-    assert document.documents(results)[ROOT / "docs/reference/networks.md"] == page.format("one\n", "two\n")
+    assert document.documents(results)[ROOT / "bench/networks.md"] == page.format("one\n", "two\n")
 
 
 def test_a_row_has_no_target_and_a_missing_result_is_no_figure():
