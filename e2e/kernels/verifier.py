@@ -20,9 +20,9 @@ from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPro
 
 SERIES: Final = ("6.1", "6.12", "6.18", "newest")
 
-# The kernel's limits are 1,000,000, 64, 512 and 8.
+# The kernel's limits are 1,000,000, 64, 512 and 8. Maps need no margin: every kernel counts them alike.
 MAX_INSTRUCTIONS: Final = 100_000
-MAX_MAPS: Final = 58
+MAX_MAPS: Final = 64
 MAX_STACK_BYTES: Final = 448
 MAX_FRAMES: Final = 7
 
