@@ -19,7 +19,7 @@ _CLEAN_UP_S: Final = 60
 
 class Feature(NamedTuple):
     page: str
-    """The path, from the root of the checkout, of the page that shows the table after `<!-- results: MODULE -->`."""
+    """Relative to the checkout. It shows the table after `<!-- results: MODULE -->`."""
     options: tuple[str, ...] = ()
 
 
