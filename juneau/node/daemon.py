@@ -150,7 +150,7 @@ class Daemon:
 
         # These background tasks run until `close`.
         guard = ingress_guard.IngressGuard(self.node, settings.name)
-        await guard.check()
+        await guard.start()
         self._run_in_background(guard.run(), "guard the interfaces")
         quota = ConntrackQuota(self.node.plane, settings.host_netns)
         self._run_in_background(quota.run(), "sweep the conntrack table")
@@ -216,17 +216,17 @@ class Daemon:
     def progress(self) -> dict[str, Any]:
         """Return `NodeReconciler.progress`, which says how far the node has applied the store's changes.
 
-        `idle` is true only if map writes, workers and node ports have no pending work either. `problem` has
-        the current failures to write the host's rules and routes, or "". Raises the error that stopped the
-        reconciler.
+        `idle` is true only if map writes, workers, node ports and rules have no pending work either.
+        `problem` has the lasting failures to write rules and routes, or "". Raises the error that
+        stopped the reconciler.
         """
         if self._reconciler_task is not None and self._reconciler_task.done():
             self._reconciler_task.result()  # raises the task's error
 
         progress = self._reconciler.progress()
         parts = self.node, self.node.workers, self.node.feature(NodePorts)
-        is_idle = progress["idle"] and all(part.is_idle for part in parts)
-        return progress | {"idle": is_idle, "problem": "; ".join(self.node.problems.values())}
+        is_idle = progress["idle"] and all(part.is_idle for part in parts) and not self.node.problems
+        return progress | {"idle": is_idle, "problem": "; ".join(self.node.keeper.lasting_problems)}
 
     @property
     def is_ready(self) -> bool:

@@ -28,12 +28,11 @@ from juneau.node import change_impact
 from juneau.node.base import python_gc_tuning
 from juneau.node.features.base import Feature
 from juneau.node.features.bpf_map_writer import MapWriter
-from juneau.node.linux import host_link
-from juneau.node.linux.drift_watch import DriftWatch
 from juneau.node.linux.host_link import HostLink
-from juneau.node.linux.host_network import FIREWALL, HostNetwork, Repair
+from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.probe_routes import Target
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.stacks import Stacks
 from juneau.node.workers.daemon.supervisor import Workers
 from juneau.node.workers.pod_identities import PodIdentities
@@ -87,15 +86,24 @@ class Node:
         )
         self.host = ServiceHost(self.registry, services, self.view)
 
+        self.keeper = RuleKeeper()
+        self.problems = self.keeper.problems
+        """The current failures to write rules and routes, by readiness check. `restore` retries."""
+
         self.identities = PodIdentities(plane.path_of)
         self.workers = Workers(
-            plane, self.registry, lambda: self.view, [service.name for service in services], self.identities
+            plane,
+            self.registry,
+            lambda: self.view,
+            [service.name for service in services],
+            self.identities,
+            self.keeper,
         )
 
         self._lock = HandoverLock()
         self._syncing = asyncio.Lock()
         in_host_netns = partial(_in_host_netns, host_netns) if host else None
-        self._writer = MapWriter(plane, self.registry, in_host_netns, self._lock.hand_over)
+        self._writer = MapWriter(plane, self.registry, in_host_netns, self._lock.hand_over, self.keeper)
         self._deferred_write_tasks: dict[str, asyncio.Task[None]] = {}
         """The task that writes each tenant's backlog of BPF map entries, by tenant (see
         `change_impact.tenant`).
@@ -104,12 +112,7 @@ class Node:
         self.features: Sequence[Feature[Any]] = self._writer.features
         self._used_vpcs = change_impact.UsedVpcs(self.view)
 
-        self._host_network = HostNetwork(plane, host, host_netns)
-        self._host_namespaces = {host_netns} if host else set()
-        self._drift = DriftWatch()
-        self.problems = self._host_network.problems
-        """The current failures to write the host's rules and routes, by readiness check. `restore` retries.
-        """
+        self._host_network = HostNetwork(plane, host, host_netns, self.keeper)
         self.firewall_drops = self._host_network.drops
 
         plane.on_path_removed = self._path_removed
@@ -117,11 +120,6 @@ class Node:
 
     def feature(self, kind: type[_F]) -> _F:
         return next(feature for feature in self.features if isinstance(feature, kind))
-
-    @property
-    def feature_problems(self) -> dict[str, str]:
-        """The current failures to write the features' kernel state, by readiness check."""
-        return {check: cause for feature in self.features for check, cause in feature.problems.items()}
 
     @property
     def is_idle(self) -> bool:
@@ -166,8 +164,7 @@ class Node:
             else:
                 await self.host.update(view)
             self.stacks.keep(self.view.vpc_by_id.keys())
-            # A problem with the firewall keeps this daemon from replacing a running one.
-            await self.workers.sync(self.problems.get(FIREWALL, ""))
+            await self.workers.sync()
 
             self.has_synced = True
             python_gc_tuning.collect_recent()
@@ -261,56 +258,8 @@ class Node:
 
     @uninterrupted
     async def restore(self) -> list[str]:
-        """Restore rules, routes and tables that another process has removed, and return their descriptions.
-
-        The result includes what `sync` has restored since the last call. The call is cheap if nothing is
-        missing. It raises PlaneError only after it has restored all that it can.
-        """
-        if not self.problems and not await self._needed_repairs():
-            return self._host_network.take_restored()
-
-        async with self._lock:
-            had_problems = bool(self.problems)  # earlier writes have failed, and need a retry
-            repairs = await self._needed_repairs()  # the unlocked check may have raced with our own write
-
-            errors: list[PlaneError] = []
-            for repair in repairs:
-                with postponed(PlaneError, errors):
-                    await repair.restore()
-            if had_problems and not errors:
-                await self._host_network.retry(self.view)
-
-            if errors:
-                raise errors[0]
-            return [*self._host_network.take_restored(), *(repair.what for repair in repairs)]
-
-    async def _needed_repairs(self) -> list[Repair]:
-        """Return a repair for each of our rules, routes and tables that the kernel lacks.
-
-        Reading them from the kernel is expensive, so return [] unless a write has failed or a check is due.
-        """
-        worker_rules = self.workers.rules
-        namespaces = (
-            self._host_namespaces if worker_rules is None else {*self._host_namespaces, self.workers.netns}
-        )
-        now = self._loop.time()
-        has_failed_writes = bool(self.problems or self.workers.problems or self.feature_problems)
-        if not has_failed_writes and not self._drift.is_check_due(namespaces, now):
-            return []
-
-        repairs = await self._host_network.missing()
-        if worker_rules is not None:
-            with host_link.failing("check the rules for workers"):
-                are_intact = not self.workers.problems and await asyncio.to_thread(self.workers.has_rules)
-            if not are_intact:
-                what = f"rules of the nftables table {worker_rules.table}"
-                repairs.insert(0, Repair(what, self.workers.write_rules))
-        for feature in self.features:
-            repairs += await feature.missing()
-
-        if not repairs:
-            self._drift.record_intact(now)
-        return repairs
+        """Write the rules and routes that the kernel lacks: see `RuleKeeper.restore`. Raises PlaneError."""
+        return await self.keeper.restore(self._lock)
 
     def _is_current(self, item: Named) -> bool:
         """Return whether the node's view still has this version of the object. It does not if a later change
@@ -418,6 +367,7 @@ class Node:
         `keep_kernel_state` leaves the TAP, maps and filters for the next process. `keep_workers` also leaves
         the processes of services running.
         """
+        self.keeper.close()
         for task in self._deferred_write_tasks.values():
             task.cancel()
         await asyncio.gather(*self._deferred_write_tasks.values(), return_exceptions=True)
@@ -433,7 +383,6 @@ class Node:
         await attempt("unbind the remaining listeners", self.registry.close())
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()
-        self._drift.close()
         await attempt("close the packet plane", self._close_plane(keep_kernel_state))
 
     async def _close_plane(self, keep_kernel_state: bool) -> None:

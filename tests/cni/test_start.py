@@ -80,6 +80,7 @@ RETRIED = (
     (no_memory_for_entries, "maps: write subnet_map: planted"),
     (no_filters, "bpf: the program could not be attached"),
     (refusing("juneau_in"), "node ports: write the nftables table ip juneau_in"),
+    (refusing("bypassed"), "bypass: write the nftables table inet juneau_"),
     (raising("node.linux.ip_rules.keep"), "routes: set the routes through juneau0: [Errno 12] planted"),
     (raising("node.linux.probe_routes.keep", PlaneError), "probes: (12, 'planted')"),
     (raising("node.cni.install._is_copied"), "cni: install the CNI plugin: [Errno 12] planted"),
@@ -147,3 +148,28 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
         await world.daemon.start()
         await names(world, "workers: write the nftables table inet juneau_")
         await names(world, "tap: worker built-in failed: OSError(12, 'planted')")
+
+
+async def test_a_worker_gets_its_network_once_its_rules_can_be_written(node, monkeypatch):
+    source = Path(__file__).parents[1] / "lab/well_behaved_service.py"
+    packages = load.packages([load.ServiceReference(f"{source}:Neighbour")])
+    async with cni_harness(node) as world:
+        await world.stop()
+        settings = replace(world.settings, workers=WorkerSettings(node.directory))
+        world.daemon = Daemon(settings, world.store, [], packages=packages)
+
+        def interfaces_of_worker():
+            lines = Path(f"/proc/{worker.pid}/net/dev").read_text().splitlines()
+            return [line.split(":")[0].strip() for line in lines]
+
+        with monkeypatch.context() as patch:
+            refuse(patch, node.directory, "skgid")
+            await world.daemon.start()
+            [worker] = world.daemon.node.workers.third_party
+            await until(lambda: worker.serving)
+            await names(world, "workers: write the nftables table inet juneau_")
+            assert worker.tap_name not in interfaces_of_worker()
+
+        await until(lambda: world.daemon.is_ready)
+        await until(lambda: worker.tap_name in interfaces_of_worker())
+        assert not worker.counters["worker.restarts"]

@@ -24,7 +24,7 @@ from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
 
 if TYPE_CHECKING:  # commands that only build a view start faster without these imports
-    from juneau.node.linux.host_network import Repair
+    from juneau.node.linux.rule_keeper import RuleKeeper
     from juneau.packetplane.plane import PacketPlane
     from juneau.services.runtime.registry import Registry
 
@@ -80,6 +80,8 @@ class FeatureContext(NamedTuple):
     features: Sequence[Feature[Any]]
     """All features of the node. The list is complete only after the last one was created."""
     events: NodeEvents
+    keeper: RuleKeeper
+    """Writes and restores a feature's nftables rules and routes."""
 
 
 class Feature(Generic[_K]):
@@ -107,7 +109,7 @@ class Feature(Generic[_K]):
     """
 
     def __init__(self, context: FeatureContext) -> None:
-        self.plane, self.registry, self.in_host_netns, self.features, self.events = context
+        self.plane, self.registry, self.in_host_netns, self.features, self.events, self.keeper = context
 
     # Maps
 
@@ -176,18 +178,6 @@ class Feature(Generic[_K]):
 
         If it raises PlaneError, the node tries these keys again.
         """
-
-    @property
-    def problems(self) -> dict[str, str]:
-        """The current failures to write this feature's kernel state, by readiness check."""
-        return {}
-
-    async def missing(self) -> list[Repair]:
-        """Return a Repair for each piece of this feature's kernel state, such as nftables rules, that another
-        process has removed. The node calls it when the host's links, routes or rules have changed, and while
-        the feature has `problems`.
-        """
-        return []
 
     # juneau trace
 

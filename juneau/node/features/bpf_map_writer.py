@@ -37,6 +37,7 @@ from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES
 from juneau.node.features.stepwise_entry_updates import EntryOwners, HandOver, LockBudget
 from juneau.node.features.tracked_lookup import dependencies_on, use_of
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.entry_ownership import BATCH, MapFull
@@ -68,6 +69,7 @@ class MapWriter:
         registry: Registry,
         in_host_netns: HostNetnsRunner | None,
         hand_over: HandOver = lambda: asyncio.sleep(0),
+        keeper: RuleKeeper | None = None,
     ) -> None:
         """`hand_over` is awaited between steps of long work, so that other changes get the node's lock."""
         self._plane = plane
@@ -75,7 +77,9 @@ class MapWriter:
         self._hand_over = hand_over
         self.events = NodeEvents()
         self.features: list[Feature[Any]] = []
-        context = FeatureContext(plane, registry, in_host_netns, self.features, self.events)
+        context = FeatureContext(
+            plane, registry, in_host_netns, self.features, self.events, keeper or RuleKeeper()
+        )
         self.features += [feature(context) for feature in FEATURES]
         self.backlog: dict[str, dict[EntryOwner, None]] = {}
         """The owners that wait for `catch_up`, by tenant."""

@@ -19,7 +19,7 @@ from juneau.node.features.base import Feature, FeatureContext
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import egress_address_rules
 from juneau.node.linux.host_link import EGRESS_SOURCES
-from juneau.node.linux.host_network import Repair
+from juneau.node.linux.rule_keeper import Check, KeptRules
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry
@@ -36,7 +36,15 @@ class EgressAddresses(Feature[str]):
         self.sources: Mapping[IPv4Address, IPv4Address] = {}
         """The link-local source of each egress address, as nftables has it."""
         self.has_addresses = asyncio.Event()
-        self._error: PlaneError | None = None
+        self._wanted_sources: Mapping[IPv4Address, IPv4Address] = {}
+        """Like `sources`, but also with the addresses whose rules could not be written yet."""
+        self._rules = KeptRules(
+            Check.EGRESS_ADDRESSES, "rules for egress addresses", self._has_rules, self._write_rules
+        )
+
+    @property
+    def _problem(self) -> str:
+        return self.keeper.problems.get(Check.EGRESS_ADDRESSES, "")
 
     def keys(self, view: ClusterView, item: Vpc | Machine) -> Iterator[str]:
         if isinstance(item, Vpc):
@@ -56,7 +64,7 @@ class EgressAddresses(Feature[str]):
             return ()
 
         # Most changes of a Vpc leave its addresses alone, and the rules depend on nothing else.
-        are_rules_current = not self._error and self.sources.keys() == egress_addresses.usable(view).keys()
+        are_rules_current = not self._problem and self.sources.keys() == egress_addresses.usable(view).keys()
         return [_ALL] if are_rules_current else await self.apply_all(view)
 
     async def apply_all(self, view: ClusterView) -> Iterable[str]:
@@ -66,15 +74,10 @@ class EgressAddresses(Feature[str]):
 
         in_bpf = self._sources_in_bpf()
         sources = allocate_sources(egress_addresses.usable(view), in_bpf)
-        write = (
-            partial(egress_address_rules.write, sources) if sources or in_bpf else egress_address_rules.remove
-        )
-        self._error = None
+        self._wanted_sources = sources
         try:
-            if self.in_host_netns:
-                await self.in_host_netns(write)
-        except PlaneError as error:  # raised later: the other features must still apply this change
-            self._error = error
+            await self.keeper.write(self._rules)
+        except PlaneError:  # `after_write` raises it: the other features must still apply this change
             sources = {address: source for address, source in sources.items() if address in in_bpf}
 
         self.sources = sources
@@ -102,7 +105,9 @@ class EgressAddresses(Feature[str]):
         for address, vpc in egress_addresses.usable(cluster.view).items():
             source = self.sources.get(address)
             if source is None:
-                cause = self._error or f"the cluster has more than {egress_addresses.MAX_PER_CLUSTER} of them"
+                cause = (
+                    self._problem or f"the cluster has more than {egress_addresses.MAX_PER_CLUSTER} of them"
+                )
                 cluster.warn(
                     Key("Vpc", vpc.name), "EgressAddressFailed", f"egress address {address}: {cause}"
                 )
@@ -113,17 +118,21 @@ class EgressAddresses(Feature[str]):
             yield MapEntry(abi.EGRESS_MAP, abi.u32(int(address)), value.pack())
 
     async def after_write(self, view: ClusterView, keys: Collection[str], *, is_all: bool) -> None:
-        if self._error:
-            raise self._error
+        if self._problem:
+            raise PlaneError(self._problem)
 
-    async def missing(self) -> list[Repair]:
-        if not self.sources or self.in_host_netns is None:
-            return []
-        if await self.in_host_netns(partial(egress_address_rules.are_there, self.sources)):
-            return []
+    async def _has_rules(self) -> bool:
+        if not self._wanted_sources or self.in_host_netns is None:
+            return True
+        return await self.in_host_netns(partial(egress_address_rules.are_there, self._wanted_sources))
 
-        write = partial(egress_address_rules.write, self.sources)
-        return [Repair("rules for egress addresses", partial(self.in_host_netns, write))]
+    async def _write_rules(self) -> None:
+        if self.in_host_netns is None:
+            return
+        if self._wanted_sources or self._sources_in_bpf():
+            await self.in_host_netns(partial(egress_address_rules.write, self._wanted_sources))
+        else:
+            await self.in_host_netns(egress_address_rules.remove)
 
 
 def allocate_sources(

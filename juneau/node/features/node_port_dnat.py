@@ -31,8 +31,8 @@ from juneau.model.ids import Protocol
 from juneau.node.features.base import HostNetnsRunner
 from juneau.node.linux import nft_elements, node_port_rules
 from juneau.node.linux.host_link import failing
-from juneau.node.linux.host_network import Problems
 from juneau.node.linux.nft_elements import AT_ONCE, Element
+from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
 
 log = logging.getLogger(__name__)
 
@@ -53,13 +53,17 @@ _T = TypeVar("_T")
 
 
 class Dnat:
-    def __init__(self, in_host_netns: HostNetnsRunner, admits: Callable[[int, bytes], bool]) -> None:
+    def __init__(
+        self, in_host_netns: HostNetnsRunner, admits: Callable[[int, bytes], bool], keeper: RuleKeeper
+    ) -> None:
         """`admits(node_port, client)` returns whether the Service's `loadBalancerSourceRanges` allow a
         client's packed IPv4 address.
         """
         self._in_host_netns = in_host_netns
         self._admits = admits
-        self.problems = Problems()
+        self._keeper = keeper
+        what = f"rules of the nftables table {node_port_rules.TABLE}"
+        self._rules = KeptRules(Check.NODE_PORTS, what, self.is_there, self._resync)
         self._owned: dict[ServiceName, dict[Element, bytes]] = {}
         self._claims: dict[Element, dict[ServiceName, bytes]] = {}
         """The value that each Service wants for an element. If several want one, the first by name gets it.
@@ -118,37 +122,33 @@ class Dnat:
         task, which later changes can overtake.
 
         If the kernel's state is unknown or the batch fails, the whole table is resynced. Raises PlaneError if
-        that fails, and the next call then resyncs again.
+        that fails, and the keeper then resyncs again.
         """
         if self._is_known and self._is_needed and changed:
             if not self._written:
-                await self._resync(only=[*self._owned.get(NODE, ()), *changed[:AT_ONCE]])
+                with self._keeper.recording(Check.NODE_PORTS):
+                    await self._resync(only=[*self._owned.get(NODE, ()), *changed[:AT_ONCE]])
             await self._try_commit(changed[:AT_ONCE])
             self._backlog |= dict.fromkeys(changed[AT_ONCE:])
             if self._backlog and self._writing is None:
                 self._writing = asyncio.create_task(self._keep_writing(), name="write node ports")
         if not self._is_known or (self._written and not self._is_needed):
-            await self.restore()
-
-    async def restore(self) -> None:
-        """Resync all elements and rules with the kernel. Raises PlaneError."""
-        await self._resync()
+            await self._keeper.write(self._rules)
 
     async def is_there(self) -> bool:
-        """Return False if another process has flushed a chain or a map, or if the last write failed. Raises
-        PlaneError if nftables cannot be read.
+        """Return False if another process has flushed a chain or a map, or if a transaction has failed.
+        Raises OSError if nftables cannot be read.
 
         It checks only the oldest element of each map, because one that was added after a flush is never the
         oldest.
         """
         async with self._lock:
             if not self._written:
-                return not self.problems
+                return True
             if not self._is_known:
                 return False
             samples = [next(iter(each)) for each in self._samples.values() if each]
-            with failing("check the rules for node ports"):
-                return await self._in_host_netns(partial(_is_there, samples))
+            return await self._in_host_netns(partial(_is_there, samples))
 
     async def flush_owner(self, owner: ServiceName) -> None:
         """Delete, in the background, the conntrack entries of clients that a Service's source ranges no
@@ -173,7 +173,7 @@ class Dnat:
         """
         async with self._lock:
             self._is_known = False
-            with self.problems.recording("node ports"), failing("write the nftables rules for node ports"):
+            with failing("write the nftables rules for node ports"):
                 await (self._write_table(only) if self._is_needed else self._remove_table())
             self._is_known = True
             # Flush all UDP ports: elements that were removed while no daemon ran, or before it could flush

@@ -28,7 +28,6 @@ from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.node_port_dnat import NODE, Dnat
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
-from juneau.node.linux.host_network import Repair
 from juneau.node.linux.nft_elements import Element
 from juneau.packetplane import EndpointEntry, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf import abi
@@ -221,7 +220,7 @@ class NodePorts(PerServiceFeature):
         super().__init__(context)
         self._applied: dict[Name, _Applied] = {}
         self._own: tuple[IPv4Address, ...] = ()
-        self._dnat = Dnat(self.in_host_netns, self._admits) if self.in_host_netns else None
+        self._dnat = Dnat(self.in_host_netns, self._admits, self.keeper) if self.in_host_netns else None
         labels = ("vpc", "namespace", "service", "node_port")
         self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
@@ -297,15 +296,6 @@ class NodePorts(PerServiceFeature):
         return bool(
             service and maps[abi.SOURCE_RANGE_MAP].get(abi.SourceRangeKey(32, service, client).pack())
         )
-
-    async def missing(self) -> list[Repair]:
-        if self._dnat is None or await self._dnat.is_there():
-            return []
-        return [Repair(f"rules of the nftables table {node_port_rules.TABLE}", self._dnat.restore)]
-
-    @property
-    def problems(self) -> dict[str, str]:
-        return self._dnat.problems if self._dnat else {}
 
     @property
     def is_idle(self) -> bool:

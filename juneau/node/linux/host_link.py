@@ -131,13 +131,13 @@ def connect(name: str, netns: Path | None, mtu: int) -> HostLink:
     return HostLink(index, name, _MAC, peer["index"] if peer else 0)
 
 
-def set_routes(netns: Path | None, cidrs: Iterable[IPv4Network]) -> bool:
+def set_routes(netns: Path | None, cidrs: Iterable[IPv4Network]) -> None:
     """Route exactly these CIDRs from the host network to the packet plane, after `connect`.
 
-    Return whether a route or its rule was missing. Raises PlaneError.
+    Raises PlaneError.
     """
     with failing(f"set the routes through {IFNAME}"):
-        return run_inside(netns, partial(_set_routes, set(cidrs)))
+        run_inside(netns, partial(_set_routes, set(cidrs)))
 
 
 def remove(name: str, netns: Path | None = None) -> None:
@@ -240,7 +240,7 @@ def _configure(mtu: int) -> None:
     write_rules()
 
 
-def _set_routes(wanted: set[IPv4Network]) -> bool:
+def _set_routes(wanted: set[IPv4Network]) -> None:
     from pyroute2 import IPRoute
 
     with IPRoute() as ipr:
@@ -254,7 +254,7 @@ def _set_routes(wanted: set[IPv4Network]) -> bool:
             for cidr in cidrs:  # adding fails if the node has another route to the same CIDR
                 with failing(f"{verb} route {cidr} dev {IFNAME}", f"ip route show {cidr}"):
                     ipr.route(verb, dst=str(cidr), oif=index, scope=_LINK, proto=_STATIC)
-    return ip_rules.keep({*_SOURCES, *wanted}) or not wanted <= found
+    ip_rules.keep({*_SOURCES, *wanted})
 
 
 def _remove_rules() -> None:

@@ -34,11 +34,8 @@ _FRA_PROTOCOL = 21
 _OURS: Final = {_FRA_PRIORITY: _PRIORITY, _FRA_TABLE: _MAIN, _FRA_PROTOCOL: _KERNEL}
 
 
-def keep(cidrs: Collection[IPv4Network]) -> bool:
-    """Keep rules for exactly these CIDRs, and return whether one was missing.
-
-    Raises NetlinkError or OSError.
-    """
+def keep(cidrs: Collection[IPv4Network]) -> None:
+    """Keep rules for exactly these CIDRs. Raises NetlinkError or OSError."""
     from pyroute2 import IPRoute
 
     wanted = set(cidrs)
@@ -48,7 +45,6 @@ def keep(cidrs: Collection[IPv4Network]) -> bool:
             for cidr in changed:
                 to = {"dst": str(cidr.network_address), "dst_len": cidr.prefixlen}
                 ipr.rule(verb, priority=_PRIORITY, table=_MAIN, protocol=_KERNEL, **to)
-    return not wanted <= found
 
 
 def present() -> Iterator[IPv4Network]:

@@ -93,11 +93,8 @@ def add(targets: Collection[Target]) -> None:
         _add(ipr, {pod for pod, _ in targets}, _rules_for(targets) - {_Rule()})
 
 
-def keep(targets: Collection[Target]) -> bool:
-    """Keep rules and routes for exactly these targets, without interrupting probes.
-
-    Return whether a rule or a route was missing. Raises PlaneError.
-    """
+def keep(targets: Collection[Target]) -> None:
+    """Keep rules and routes for exactly these targets, without interrupting probes. Raises PlaneError."""
     pods = {pod for pod, _ in targets}
     rules = _rules_for(targets)
     with _changing() as ipr:
@@ -117,7 +114,6 @@ def keep(targets: Collection[Target]) -> bool:
         for pod in routed - pods:
             with _ignoring(errno.ESRCH):
                 ipr.route("del", table=_TABLE, dst=f"{pod}/32", oif=index)
-    return not (pods <= routed and rules <= set(found))
 
 
 def are_there(targets: Collection[Target]) -> bool:

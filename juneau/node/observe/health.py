@@ -66,8 +66,6 @@ class Health:
             "maps": plane.maps.refusal,
             "cni": self.cni_problem(),
             **self._node.problems,
-            **self._node.workers.problems,
-            **self._node.feature_problems,
         }
 
     def _why_unread(self) -> str:

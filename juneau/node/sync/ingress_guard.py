@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from juneau.base.asyncio_helpers import in_thread
 from juneau.control.api.resources import Key
 from juneau.node.linux import host_link, nftables
+from juneau.node.linux.rule_keeper import Check, KeptRules
 from juneau.node.node import Node
 from juneau.node.workers.daemon import egress_rules
 from juneau.packetplane import PlaneError, PlaneSettings, tc_filters
@@ -44,31 +47,38 @@ class IngressGuard:
         self._key = Key("Node", name)
         self._rules = rules(node.plane.settings)
 
+    async def start(self) -> None:
+        """Write the rule, and check the order of programs. While either fails, the daemon is not ready."""
+        rule = KeptRules(
+            Check.BYPASS,
+            "nftables rule for bypassed packets",
+            partial(in_thread, self._rules.are_there),
+            partial(in_thread, self._rules.write),
+        )
+        self._node.keeper.watch(None)
+        with suppress(PlaneError):  # the keeper reports it, and tries again
+            await self._node.keeper.write(rule)
+        await self._check()
+
     async def run(self) -> None:
-        """Check periodically, until cancelled."""
+        """Check the order of programs until cancelled. The kernel announces no change of it."""
         while True:
             await asyncio.sleep(_EVERY_S)
-            await self.check()
+            await self._check()
 
-    async def check(self) -> None:
-        """Restore the rule and the order of programs. While either fails, the daemon is not ready."""
-        problems = self._node.problems
-        for name, step in (("bypass", self._keep_rule), ("order", self._keep_first)):
-            earlier_problem = problems.get(name)
-            try:
-                with problems.recording(name), host_link.failing("guard the packet plane's interfaces"):
-                    await step()
-            except PlaneError as error:
-                if str(error) != earlier_problem:
-                    log.error("%s", error)
+    async def _check(self) -> None:
+        with suppress(OSError):  # the counter keeps its value until the next check
+            counters = await in_thread(self._rules.table.counters)
+            self._node.plane.counters[f"nft.{COUNTER}"] = counters.get(COUNTER, 0)
 
-    async def _keep_rule(self) -> None:
-        def keep() -> int:
-            if not self._rules.are_there():
-                self._rules.write()
-            return self._rules.table.counters().get(COUNTER, 0)
-
-        self._node.plane.counters[f"nft.{COUNTER}"] = await in_thread(keep)
+        keeper = self._node.keeper
+        earlier_problem = keeper.problems.get(Check.ORDER)
+        try:
+            with keeper.recording(Check.ORDER), host_link.failing("guard the packet plane's interfaces"):
+                await self._keep_first()
+        except PlaneError as error:
+            if str(error) != earlier_problem:
+                log.error("%s", error)
 
     async def _keep_first(self) -> None:
         displacements = await in_thread(self._node.plane.keep_first)

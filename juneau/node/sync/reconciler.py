@@ -47,7 +47,7 @@ from juneau.model.pod_identity import PodIdentity, RevokedPod
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
-from juneau.node.linux.host_network import FIREWALL
+from juneau.node.linux.rule_keeper import Check
 from juneau.node.node import Node
 from juneau.node.sync import applied_state, view_builder, watch_scope
 from juneau.node.sync.policy_barrier import PolicyBarrier
@@ -132,6 +132,7 @@ class NodeReconciler:
         Packets to such an address and port are not redirected to a VPC Pod as probes.
         """
 
+        self._resync_early = asyncio.Event()
         self._restorations = 0
         self._restore_problem = ""
         self._synced = asyncio.Event()
@@ -169,14 +170,14 @@ class NodeReconciler:
 
             # During an upgrade, the previous daemon controls the node until `attach` is called.
             await self._attached.wait()
+            group.create_task(self._keep_restoring())  # also while the API server delays the first resync
             await self._sync()
 
             for _ in range(_WORKERS):
                 group.create_task(self._work())
             group.create_task(self._watches.run())
-            group.create_task(self._repair())
             try:
-                await self._keep_restoring()
+                await self._repair()
             finally:
                 self.policy_barrier.close()
 
@@ -342,7 +343,11 @@ class NodeReconciler:
 
     async def _repair(self) -> None:
         while True:
-            await asyncio.sleep(_REPAIR_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_REPAIR_S):
+                    await self._resync_early.wait()
+            self._resync_early.clear()
+
             if self._watches_only_used_vpcs:
                 await self._watches.review()
             await self._restore()  # first, because the resync needs the link to the host
@@ -354,17 +359,21 @@ class NodeReconciler:
             await self._restore()
 
     async def _restore(self) -> None:
-        """Restore the firewall rules and routes that another process has removed, and log the outcome."""
+        """Write the rules and routes that the kernel lacks, and log the outcome."""
+        had_problems = bool(self._node.problems)
         try:
             restored = await self._node.restore()
             self._restore_problem = ""
         except Exception as error:  # the other process may still be removing things, so retry later
             if str(error) != self._restore_problem:  # once, and not at each retry
                 is_defect = not isinstance(error, PlaneError)
-                log.error("restore what another process has removed: %s", error, exc_info=is_defect)
+                log.error("write the rules and routes that are missing: %s", error, exc_info=is_defect)
             self._restore_problem = str(error)
             return
 
+        if had_problems and not self._node.problems:
+            log.info("all rules and routes are written now")
+            self._resync_early.set()  # for the map entries that wait for rules, as those of egress addresses
         if restored:
             self._restorations += 1
             log.warning("restored what another process has removed: %s", "; ".join(restored))
@@ -591,7 +600,7 @@ class NodeReconciler:
         # A new Pod waits until the firewall and all older policies protect it. A running one stays connected.
         is_new = not _is_connected(endpoint)
         if is_new:
-            problem = self._node.problems.get(FIREWALL)
+            problem = self._node.problems.get(Check.FIREWALL)
             if problem:
                 await self._report(endpoint, status="False", reason="NotConnected", message=problem)
                 raise _NotYet(problem)

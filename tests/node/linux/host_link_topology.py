@@ -6,7 +6,7 @@ import secrets
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -20,6 +20,7 @@ from juneau.model.ids import Mac
 from juneau.node.linux import host_link
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.packetplane import PlaneSettings
 from tests.waiting import WAIT_TIMEOUT_S
 
@@ -128,11 +129,17 @@ OTHER_NODE = "192.0.2.9"
 
 
 @pytest.fixture
-async def network(connected):
+def keeper():
+    with closing(RuleKeeper()) as made:
+        yield made
+
+
+@pytest.fixture
+async def network(connected, keeper):
     run(connected.plane, "ip", "addr", "add", f"{SOURCE}/32", "dev", LINK)
     run(connected.machine, "ip", "addr", "add", f"{OTHER_NODE}/24", "dev", "eth0")
     plane = SimpleNamespace(settings=PlaneSettings(), put_nic=lambda _: None)
-    made = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node)
+    made = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node, keeper)
     view = ClusterView(service_cidr=POOL)
     view.put(Machine("other", IPv4Address(OTHER_NODE)))
     await made.update(view, is_resync=True)

@@ -16,6 +16,7 @@ from juneau.model.ids import Mac
 from juneau.node.linux import host_link, underlay_firewall
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.process import doctor
 from juneau.node.workers.daemon import egress_rules
 from juneau.packetplane import PlaneError, PlaneSettings
@@ -150,7 +151,7 @@ def test_ordinary_pods_reach_no_end_of_the_overlay(
 async def test_flushed_rules_are_restored(connected: HostLinkTopology):
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"), put_nic=lambda _: None)
     link = host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01"))
-    network = HostNetwork(cast(Any, plane), link, connected.node)
+    network = HostNetwork(cast(Any, plane), link, connected.node, RuleKeeper())
     view = ClusterView()
     view.put(Machine("here", IPv4Address(NODE)))
 
@@ -173,14 +174,17 @@ async def test_without_fib_a_new_node_may_send_through_each_next_hop(connected, 
         ip route add 198.51.100.0/24 nexthop dev left nexthop dev right
     """)  # fmt: skip
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"))
-    network = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node)
+    keeper = RuleKeeper()
+    network = HostNetwork(
+        plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node, keeper
+    )
     view = ClusterView()
     for address, more in ((SERVER[0], ()), ("203.0.113.1", ()), ("198.51.100.1", ("left", "right"))):
         view.put(joined := Machine(address, IPv4Address(address)))
         await network.update(view, changed=[joined])
         chain = connected.in_node("nft", "list chain ip juneau input")
         assert set(chain.split('"')[1::2]) == {"lo", "out", *more}
-    assert not network.problems
+    assert not keeper.problems
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """What the node's kernel does with packets of NATGateways that BPF has let pass."""
 
 import socket
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from juneau.node.linux import host_link, nat_gateway_rules, probe_routes
 from juneau.node.linux.netns import run_inside
 from tests.node.linux.host_link_topology import NODE, OTHER_NODE, POOL, PORT, SERVER, SOURCE, arrives
 from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import keeper as keeper
 from tests.node.linux.host_link_topology import network as network
 from tests.node.linux.host_link_topology import world as world
 from tests.waiting import until
@@ -54,16 +56,15 @@ async def test_each_destination_in_the_cluster_is_dropped_and_counted(connected,
     assert await network.drops() == expected, "writing the rules again keeps the counters"
 
 
-async def test_egress_is_snated_to_the_nodes_address_also_after_a_flush(connected, network):
-    assert [repair.what for repair in await network.missing()] == []
+async def test_egress_is_snated_to_the_nodes_address_also_after_a_flush(connected, network, keeper):
+    assert await keeper.restore(nullcontext()) == []
     connected.in_node("nft", "flush", "set", "ip", "juneau", "gateway_never")
-    assert len(await network.missing()) == 1
+    assert await keeper.restore(nullcontext()) == ["rules of the nftables table ip juneau"]
     connected.in_node("nft", "flush", "ruleset")
     connected.in_node("ip", "route", "del", SOURCE)
-    rules = (await network.missing())[-1]
     assert not run_inside(connected.node, host_link.is_configured)
     connected.connect()
-    await rules.restore()
+    await keeper.restore(nullcontext())
     with connected.connection(SOURCE) as (_, _, seen):
         assert seen == (NODE, PORT)
 
@@ -92,15 +93,15 @@ async def test_the_link_of_a_release_without_gateways_is_taken_over(connected, n
         ("ip rule delete lookup 77", "routing rules or routes for probes"),
     ],
 )
-async def test_a_resync_reports_what_it_has_restored(connected, network, damage, what):
+async def test_a_resync_reports_what_it_has_restored(connected, network, keeper, damage, what):
     """It may come between the damage and the next check for what is missing."""
 
     async def compare():
         await network.update(ClusterView(service_cidr=POOL), is_resync=True)
         await network.set_probed([SimpleNamespace(ip=POOL[5], probes=((20_020, 80),))])
-        return network.take_restored()
+        return await keeper.restore(nullcontext())
 
     assert await compare() == await compare() == []
     connected.in_node(*damage.split())
     assert await compare() == [what]
-    assert await network.missing() == await compare() == []
+    assert await compare() == []

@@ -11,6 +11,7 @@ from juneau.model.ids import Mac
 from juneau.node.linux import host_link, nat_gateway_rules, underlay_firewall
 from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.nftables import Rules
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.packetplane import PlaneSettings
 from tests.node.linux.host_link_topology import LINK
 from tests.node.linux.host_link_topology import connected as connected
@@ -21,7 +22,9 @@ pytestmark = pytest.mark.root
 
 async def test_nodes_are_added_changed_and_deleted(connected, monkeypatch):
     plane = SimpleNamespace(settings=PlaneSettings(tunnel_name="tunnel"), put_nic=lambda _: None)
-    network = HostNetwork(plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node)
+    network = HostNetwork(
+        plane, host_link.HostLink(1, LINK, Mac("02:00:00:00:00:01")), connected.node, RuleKeeper()
+    )
     view, full_writes, write = ClusterView(), [], Rules.write
     await network.update(view, is_resync=True)
     monkeypatch.setattr(Rules, "write", lambda rules: full_writes.append(write(rules)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import Counter
+from contextlib import nullcontext
 from functools import partial
 from ipaddress import IPv4Address
 from itertools import repeat
@@ -17,6 +18,7 @@ from juneau.node.features.node_port_dnat import Dnat
 from juneau.node.features.node_ports import BALANCER_PORTS, NodePortSpec, Port
 from juneau.node.linux import conntrack, host_link, nft_elements, nftables, node_port_rules, underlay_firewall
 from juneau.node.linux.netns import run_inside
+from juneau.node.linux.rule_keeper import RuleKeeper
 from tests.node.linux.host_link_topology import NODE, SERVER
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import world as world
@@ -53,7 +55,8 @@ def large(proto=TCP):
 class DnatHarness:
     def __init__(self, places):
         self.places, self.admitted = places, True
-        self.dnat = Dnat(self.inside, lambda node_port, client: self.admitted)
+        self.keeper = RuleKeeper()
+        self.dnat = Dnat(self.inside, lambda node_port, client: self.admitted, self.keeper)
 
     async def inside(self, work):
         return await asyncio.to_thread(run_inside, self.places.node, work)
@@ -200,8 +203,7 @@ async def test_what_another_process_flushes_is_restored_also_after_a_later_chang
     harness.places.in_node("nft", damage)
     assert not await harness.dnat.is_there()
     await harness.put(exposure("later", (81, TCP, 30_001), balancers=[BALANCER]))
-    if not await harness.dnat.is_there():
-        await harness.dnat.restore()
+    await harness.keeper.restore(nullcontext())
     assert await harness.dnat.is_there()
     assert [harness.call(BALANCER, port) for port in (80, 81)] == ["0.77.117.48:30000", "0.77.117.49:30001"]
 

@@ -10,6 +10,7 @@ import pytest
 from juneau.node.linux.netns import run_inside
 from tests.node.linux.host_link_topology import LINK, SERVER, run
 from tests.node.linux.host_link_topology import connected as connected
+from tests.node.linux.host_link_topology import keeper as keeper
 from tests.node.linux.host_link_topology import network as network
 from tests.node.linux.host_link_topology import world as world
 from tests.waiting import WAIT_TIMEOUT_S, until

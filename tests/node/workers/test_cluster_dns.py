@@ -9,6 +9,7 @@ import typer
 
 from juneau.cli.third_party_service_flags import parse_cluster_dns
 from juneau.model.cluster import ClusterView, EndpointSlice, Service, SliceAddress
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.workers import nameservers
 from juneau.node.workers.daemon import supervisor
 from juneau.node.workers.nameservers import ClusterDns, Texts
@@ -82,8 +83,10 @@ async def test_the_egress_rules_follow_the_service(monkeypatch):
     written = asyncio.Queue()
     monkeypatch.setattr(supervisor, "in_thread", written.put)
     view = ClusterView()
-    workers = supervisor.Workers(Mock(settings=PlaneSettings()), Mock(), lambda: view, (), Mock())
-    await workers.write_rules()
+    workers = supervisor.Workers(
+        Mock(settings=PlaneSettings()), Mock(), lambda: view, (), Mock(), RuleKeeper()
+    )
+    await workers._keep_rules()
     await written.get()
 
     service = Service("kube-system", "kube-dns", cluster_ip=DNS.address)

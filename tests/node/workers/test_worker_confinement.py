@@ -14,6 +14,7 @@ import pytest
 from juneau.linux import namespaces
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId, Vip
+from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.node import Node
 from juneau.node.workers.daemon import supervisor, worker_lifecycle
 from juneau.node.workers.messages import Profile, Sandbox
@@ -48,7 +49,7 @@ async def start(workers, netns):
 def workers_of(view, maps=None):
     registry = Registry(maps or Mock(), lambda vpc_id: None)
     plane = MagicMock(settings=NullPlane.settings)
-    return supervisor.Workers(plane, registry, lambda: view, (), Mock(by_ifindex={}))
+    return supervisor.Workers(plane, registry, lambda: view, (), Mock(by_ifindex={}), RuleKeeper())
 
 
 @pytest.mark.parametrize("netns", [LAB, None])
@@ -57,7 +58,7 @@ async def test_a_worker_is_in_the_namespace_that_has_its_rules(namespaces_entere
     await start(workers, netns)
     [worker] = workers.third_party
     assert worker._config.sandbox.netns == netns
-    assert workers.has_rules()
+    assert await workers._has_rules()
     await workers.close()
     assert namespaces_entered == [netns] * 3  # to write, check and remove the rules
 
@@ -78,7 +79,7 @@ async def test_the_node_restores_the_rules_once_they_are_missing(namespaces_ente
     node = Node(NullPlane(), [])
     node.plane.handover = Mock()
     await start(node.workers, LAB)
-    monkeypatch.setattr(node.workers, "has_rules", lambda: are_there)
+    monkeypatch.setattr(supervisor, "run_inside", lambda netns, work: are_there)
     restored = await node.restore()
     await node.close()
     assert len(restored) == (0 if are_there else 1)

@@ -21,9 +21,9 @@ from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
-from juneau.node.linux.host_network import Problems
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.nftables import Rules
+from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
 from juneau.node.workers import messages, nameservers, state_directories
 from juneau.node.workers.cpu_aware_timeouts import sleep_for
 from juneau.node.workers.daemon import egress_rules
@@ -51,6 +51,8 @@ A worker's time on the run queue does not count, so on a busy node the wait may 
 """
 _FIRST_START_S: Final = 30.0
 """The most seconds that a new Pod waits for the built-in services of a daemon that has just started."""
+_NEEDED_FOR_TAKEOVER: Final = (Check.FIREWALL, Check.WORKERS)
+"""Without these rules a daemon connects no new Pod, or its workers have no egress."""
 
 
 class TakeoverError(PlaneError):
@@ -67,6 +69,7 @@ class Workers:
         view: Callable[[], ClusterView],
         own: Iterable[str],
         identities: PodIdentities,
+        keeper: RuleKeeper,
     ) -> None:
         """Prepare to supervise the processes that run services. None runs before `start`.
 
@@ -91,8 +94,9 @@ class Workers:
         self.rules: Rules | None = None
         """The nftables rules that block workers' access to the node, or None if they have not been written.
         """
-        self.problems = Problems()
-        self._takeover_obstacle = ""
+        self._keeper = keeper
+        self._kept_rules: KeptRules | None = None
+        """None if the node has no third-party package, and so needs no rules."""
         self.netns: Path | None = None
         self._cluster_ips: IPv4Network | None = None
         self._named_dns: IPv4Address | None = None
@@ -139,10 +143,7 @@ class Workers:
 
         # The egress firewall rules come first, because a worker gets a network only if they exist.
         if packages:
-            try:
-                await self.write_rules()
-            except PlaneError as error:
-                log.error("%s: third-party services have no egress until the daemon restarts", error)
+            await self._keep_rules()
         for package in packages:
             for shard in settings.options.shards_of(package):
                 config = self._config(package, shard, packages, settings)
@@ -167,39 +168,50 @@ class Workers:
         worker.start(running)
         self._workers.append(worker)
 
-    async def write_rules(self) -> None:
-        """Write the workers' egress rules to nftables. Raises PlaneError."""
+    async def _keep_rules(self) -> None:
+        plane = self._plane.settings
+        table = egress_rules.rules(plane.tap_name, plane.tunnel_port).table
+        what = f"rules of the nftables table {table}"
+        self._kept_rules = KeptRules(Check.WORKERS, what, self._has_rules, self._write_rules)
+        self._keeper.watch(self.netns)
+        try:
+            await self._keeper.write(self._kept_rules)
+        except PlaneError as error:
+            log.error("%s: third-party services have no egress until a retry succeeds", error)
+
+    async def _has_rules(self) -> bool:
+        async with self._writing_rules:
+            rules = self.rules
+            return rules is not None and await in_thread(lambda: run_inside(self.netns, rules.are_there))
+
+    async def _write_rules(self) -> None:
         plane = self._plane.settings
         async with self._writing_rules:
             rules = egress_rules.rules(
                 plane.tap_name, plane.tunnel_port, self._cluster_ips, self._dns_addresses
             )
-            with self.problems.recording("workers"):
-                await in_thread(lambda: run_inside(self.netns, rules.write))
+            await in_thread(lambda: run_inside(self.netns, rules.write))
             self.rules = rules
+
+        for worker in self.third_party:
+            worker.enable_network()
 
     async def _allow_cluster_dns(self) -> None:
         """Rewrite the workers' egress firewall rules if the addresses of the cluster DNS have changed."""
         servers = nameservers.candidates(self._context.view(), self._named_dns)
         addresses = {server.address for server in servers}
-        if self.rules is None or addresses == self._dns_addresses:
+        if self._kept_rules is None or addresses == self._dns_addresses:
             return
 
         self._dns_addresses = addresses
-        with suppress(PlaneError):  # it is in `problems`, so the node's next repair tries again
-            await self.write_rules()
+        with suppress(PlaneError):  # the keeper reports it, and tries again
+            await self._keeper.write(self._kept_rules)
 
     def _follow_cluster_dns(self, changed: Item) -> None:
         if nameservers.is_dns_service(changed):
             update = asyncio.create_task(self._allow_cluster_dns(), name="allow the cluster DNS")
             self._dns_updates.add(update)
             update.add_done_callback(self._dns_updates.discard)
-
-    def has_rules(self) -> bool:
-        """Return whether the kernel still has the workers' egress rules, or True if none were written. It
-        blocks.
-        """
-        return self.rules is None or run_inside(self.netns, self.rules.are_there)
 
     def _config(
         self,
@@ -268,7 +280,8 @@ class Workers:
         try:
             async with asyncio.timeout(_VERIFY_S):
                 await self._synced.wait()
-                problem = self._takeover_obstacle or "; ".join(self.problems.values())
+                problems = self._keeper.problems
+                problem = "; ".join(problems[check] for check in _NEEDED_FOR_TAKEOVER if check in problems)
                 if not problem and self.built_in:
                     problem = await self.built_in.verify()
                 if problem:
@@ -346,6 +359,7 @@ class Workers:
 
         rules = self.rules
         self.rules = None
+        self._kept_rules = None
         self._workers = []
         if rules is not None and not keep_rules:
             name = self._plane.settings.tap_name
@@ -359,13 +373,10 @@ class Workers:
 
     # Changes of the cluster
 
-    async def sync(self, obstacle: str = "") -> None:
+    async def sync(self) -> None:
         """After a resync, send the cluster view to each worker that lacks it, and retry the workers' requests
         for virtual addresses that could not be granted yet.
-
-        `obstacle` says why this daemon must not replace a running one, or is "" if it may.
         """
-        self._takeover_obstacle = obstacle
         self._prune_inherited()
         await self._allow_cluster_dns()  # first, because services resolve names when they start
         await asyncio.gather(*(worker.sync() for worker in self._workers))
