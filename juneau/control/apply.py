@@ -48,22 +48,29 @@ async def _apply(store: Store, resource: Resource) -> Outcome:
         live = await store.get(type(resource), resource.name, resource.namespace)
     except NotFound:
         live = None
+
     if live is None or live.is_deleted:
         if live is not None:
-            await wait_gone_soon(store, live)
+            await wait_gone_soon(store, live)  # it keeps its name until its finalizers have run
         await store.create(wanted)
         return "created"
+
     last = live.metadata.annotations.get(LAST_APPLIED, "{}")
     if last == text and not _has_drifted(live, resource):
         return "unchanged"
     if exported_object_cleanup.as_written(live).to_json() == resource.to_json():
-        return "unchanged"
+        return "unchanged"  # the manifest is an export of the live object
+
     owner = next((each for each in live.owners if each.controller), None)
     if isinstance(live, Pod) and owner:
         raise Refused(f"{live}: {owner.kind} {owner.name} makes it (change the template there)")
     if isinstance(live, Pod | Job):
+        # Most of their spec is immutable.
         await replace(store, live, wanted)
         return "replaced"
+
+    # A three-way merge, as in kubectl: remove the fields that only the last manifest had, and keep those that
+    # others have set.
     merged = merge(live.to_json(), json.loads(last), wanted.to_json())
     stored = await store.update(type(live).model_validate(merged))
     if stored.metadata.resource_version == live.metadata.resource_version:

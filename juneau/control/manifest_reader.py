@@ -242,13 +242,17 @@ def _items(document: Document) -> Iterator[Document]:
     if not is_list or not isinstance(data["items"], list | None):
         yield document
         return
+
     repeated = sorted(document.repeated_keys, reverse=True)
     items: Any = data["items"] or []
     for index, item in enumerate(items):
         if isinstance(item, dict) and kind != "List" and not item.keys() & {"apiVersion", "kind"}:
             item.update(apiVersion=data.get("apiVersion"), kind=str(kind).removesuffix("List"))
+
+        # Each item gets the repeated keys on its own lines, so that a message names the right object.
+        is_last = index + 1 == len(items)
         own = []
-        while repeated and (index + 1 == len(items) or repeated[-1][0] < items.lines[index + 1]):
+        while repeated and (is_last or repeated[-1][0] < items.lines[index + 1]):
             own.append(repeated.pop())
         yield from _items(Document(item, items.lines[index], own))
 

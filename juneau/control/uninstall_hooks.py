@@ -54,16 +54,21 @@ async def post_delete(connection: Connection, namespace: str, name: str, seconds
 
 
 async def _check(connection: Connection, namespace: str, name: str, seconds: float) -> None:
+    # A node needs the cleanup if it has a daemon, or the label that a daemon has left.
     nodes = await list_nodes(connection)
     pods = await list_pods(connection, namespace, DAEMON)
     daemons = [pod for pod in pods if pod["status"].get("phase") == "Running"]
     used = _labelled(nodes) | {pod["spec"]["nodeName"] for pod in daemons}
     await wait_until_ready(connection, namespace, name, seconds, ignored=nodes.keys() - used)
+
+    # The DaemonSet is ready also if it does not select a node. One that is down must not block the uninstall.
     trials = await _ready_pods(connection, namespace, name)
     healthy = {key for key, node in (await list_nodes(connection)).items() if is_ready(node)}
     missed = ", ".join(sorted((used & healthy) - trials.keys()))
     if missed:
         raise StoreError(f"node.tolerations or node.nodeSelector keep the cleanup from {missed}")
+
+    # After a failed upgrade, the release's values may name other directories than the daemons use.
     for daemon in daemons:
         node = daemon["spec"]["nodeName"]
         if node not in trials:

@@ -210,8 +210,10 @@ def _yaml(builder: _Builder, text: str, first_line: int, warn: Warn) -> Iterator
     anchors: dict[str, tuple[Any, int]] = {}
     """The value of each anchor, and the number of values in it."""
     opened: list[tuple[str | None, int]] = []
-    count = 0
-    repeated = 0
+    """The anchor of each open mapping or list, and `count` at its start."""
+    count = 0  # the values so far, with aliases expanded
+    repeated = 0  # those of them that aliases have added
+
     for event in iter(loader.get_event, None):
         kind = type(event)
         line = first_line + event.start_mark.line
@@ -221,6 +223,8 @@ def _yaml(builder: _Builder, text: str, first_line: int, warn: Warn) -> Iterator
             count += weight
             if event.anchor:
                 anchors[event.anchor] = value, weight
+
+            # In quotes, or as a value, `<<` is ordinary text.
             is_merge = value == "<<" and not event.style and builder.needs_key
             builder.add(_MERGE if is_merge else value, line)
         elif kind is yaml.MappingStartEvent or kind is yaml.SequenceStartEvent:
@@ -235,6 +239,8 @@ def _yaml(builder: _Builder, text: str, first_line: int, warn: Warn) -> Iterator
         elif kind is yaml.AliasEvent:
             if event.anchor not in anchors:
                 raise Unreadable(line, f"not YAML: found undefined alias {event.anchor!r}", _ALIAS_HINT)
+
+            # Nested aliases grow exponentially, so a small file could exhaust the memory.
             value, weight = anchors[event.anchor]
             count += weight
             repeated += weight
@@ -245,7 +251,7 @@ def _yaml(builder: _Builder, text: str, first_line: int, warn: Warn) -> Iterator
         elif kind is yaml.DocumentEndEvent:
             anchors.clear()
             document = builder.take()
-            if document.data is not None:
+            if document.data is not None:  # like kubectl, skip an empty document
                 yield document
 
 

@@ -159,14 +159,19 @@ class IpOutput:
         size = sum(map(len, payloads))
         space = self._link.gso_max_size - DATAGRAM_HEADERS - size
         charge = size + DATAGRAM_HEADERS * count
-        if (
-            not (self._link.uso and self.observer is None and 0 < count <= MAX_GSO_SEGMENTS and all(payloads))
-            or (size > longest and max(map(len, payloads)) > longest)
-            or space < 0
-            or self._datagrams + count > self._max_packets
-            or self.queued_bytes + charge > self._max_bytes
-        ):
+
+        if not self._link.uso or self.observer is not None:
+            return False  # the link or the observer needs each datagram as a packet of its own
+        if not 0 < count <= MAX_GSO_SEGMENTS or space < 0:
             return False
+        if not all(payloads):
+            return False  # GSO cannot make an empty datagram
+        if size > longest and max(map(len, payloads)) > longest:  # the first test often saves the loop
+            return False
+        if self._datagrams + count > self._max_packets or self.queued_bytes + charge > self._max_bytes:
+            return False
+
+        # Joining the flow's last batch saves a system call. Only a mixed one may be reordered.
         batch = self._open.pop(flow, None)
         if batch and batch.mixed and size <= batch.space and len(batch.payloads) + count <= MAX_GSO_SEGMENTS:
             batch.payloads += payloads
@@ -176,6 +181,7 @@ class IpOutput:
             self.queue.append(batch)
         if len(batch.payloads) < MAX_GSO_SEGMENTS:
             self._open[flow] = batch
+
         self._datagrams += count
         self.queued_bytes += charge
         return True
@@ -272,19 +278,26 @@ class IpOutput:
                 self._datagrams -= 1
                 self.queued_bytes -= packet_bytes(entry)
                 continue
+
             payloads = entry.payloads
             datagrams = len(payloads)
             if entry.mixed and datagrams > 1:
+                # GSO needs datagrams of one length; only the last may be shorter.
                 payloads.sort(key=len, reverse=True)
                 entry.gso_size = len(payloads[0])
                 if len(payloads[-2]) < entry.gso_size:
                     queue.extendleft(reversed(self._split(entry)))
                     continue
+
+                # A mixed batch was charged headers for each datagram, and any other only once.
                 self.queued_bytes -= DATAGRAM_HEADERS * (datagrams - 1)
+
             size = entry.gso_size * (datagrams - 1) + len(payloads[-1])
             packets.append(self._build_packet(entry, size))
             self._datagrams -= datagrams
             self.queued_bytes -= DATAGRAM_HEADERS + size
+
+        # No datagram may join a batch that has left the queue.
         self._open.clear()
         return packets
 

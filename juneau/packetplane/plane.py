@@ -89,6 +89,7 @@ class PacketPlane:
         It may run in any thread. For a new interface, it runs before the filter is attached that lets the
         Pod's packets in.
         """
+
         self._program = program
         self.vxlan_ifindex = vxlan.open_interface(settings, program.vxlan_fd) if settings.tunnel_name else 0
         """The ifindex of the VXLAN interface to other nodes, or 0 if there is none."""
@@ -100,6 +101,8 @@ class PacketPlane:
         """
         max_flows = int(self.maps.opened[abi.ENDPOINT_FLOW_MAP].max_entries * VPC_SHARE)
         self.maps.configure(max_segment=settings.mtu - _TCP_HEADERS, max_flows=max_flows)
+
+        # The interfaces of Pods and workers.
         self._paths: dict[int, ReturnPath] = {}
         """The return path of each Pod, by ifindex. The dispatcher uses the same dictionary."""
         self._path_by_address: dict[tuple[int, IPv4Address], ReturnPath] = {}
@@ -112,6 +115,8 @@ class PacketPlane:
         """Interfaces to which the latest `resync` could not attach the filter."""
         self._worker_taps: set[int] = set()
         """The ifindexes of the workers' TAPs, including those that an earlier process has made."""
+
+        # Packet I/O. `start` supplies the loop and the stacks.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sender = Sender(settings, self.counters, self._source_mac)
         self._dispatcher = Dispatcher(
@@ -122,6 +127,8 @@ class PacketPlane:
             turn_us=settings.turn_us,
         )
         self._dispatcher.paths = self._paths
+
+        # The users of single maps, and their periodic work.
         self._upkeep = EndpointFlowCollector(settings, program.removal_fd, self.counters)
         self._policy_upkeep = PolicyFlowCollector(settings, program.policy_removal_fd)
         self._predictor = Predictor(self.maps.opened, program.compiled)
@@ -132,7 +139,7 @@ class PacketPlane:
         self._read_only_callers: BpfMap | None = None
         self.dns_cache = DnsCache(self.maps.opened, settings.mtu)
         if not settings.kernel_dns_cache:
-            self.dns_cache.clear()
+            self.dns_cache.clear()  # the map is pinned, so it may have an earlier daemon's entries
         self._keeps_bindings = False
         self.handover = TapHandover(self.maps)
         self._background = (
@@ -145,6 +152,7 @@ class PacketPlane:
             BackgroundJob(self.callers.sweep, callers.SWEEP_SHARE, callers.SWEEP_INTERVAL_S),
             BackgroundJob(self._udp_gso.run, udp_gso.SHARE, udp_gso.INTERVAL_S),
         )
+
         self._reader: TapReader | None = None
         if tap is None:
             self.handover.inherit()

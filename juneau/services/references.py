@@ -102,9 +102,12 @@ def _import_file(reference: str, path: Path) -> ModuleType:
     path = path.expanduser().absolute()
     if not path.is_file():
         raise LoadError(f"load {reference}: no file {path}")
+
     root = _root(path)
     if root != path.parent:
+        # The file is in a package, and its relative imports need that.
         return _import_from_package(reference, path, root)
+
     name = _module_name(path)
     if name in sys.modules:
         return sys.modules[name]
@@ -112,14 +115,18 @@ def _import_file(reference: str, path: Path) -> ModuleType:
     if spec is None or spec.loader is None:
         raise LoadError(f"load {reference}: {path} is not a Python file (rename it to {path.stem}.py)")
     _refuse_endless(reference, path)
+
+    # As in any import, the module is registered before it runs: dataclasses look it up there. Its directory
+    # comes last in the path, so that a file beside it hides no library.
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
     if str(path.parent) not in sys.path:
         sys.path.append(str(path.parent))
+
     try:
         spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:
-        del sys.modules[name]
+        del sys.modules[name]  # or the next attempt would return the incomplete module
         if isinstance(error, LoadError):
             raise
         package = path.relative_to(_wanted_root(path)).parts[0]

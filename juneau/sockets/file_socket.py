@@ -155,6 +155,7 @@ class FileSocket(Receiving, WithoutKernel, Socket):
             raise TypeError("AF_INET6 address must be a tuple (host, port[, flowinfo[, scopeid]])")
         if not ipv6 and len(where) != 2:
             raise TypeError("AF_INET address must be a pair (host, port)")
+
         host = where[0]
         port, *extra = map(operator.index, where[1:])
         if isinstance(host, bytes | bytearray):
@@ -165,12 +166,16 @@ class FileSocket(Receiving, WithoutKernel, Socket):
             raise TypeError("host name must not contain null character")
         if ipv6 and host in ("<broadcast>", "255.255.255.255"):
             raise OSError("address family mismatched")
+
+        # Python gives two names a meaning of its own.
         if not host:
             ip = ANY_IPV6 if ipv6 else 0
         elif host == "<broadcast>":
             ip = INADDR_BROADCAST
         else:
             ip = self._machine.resolve(host, family)
+
+        # CPython checks these ranges only after the lookup, so an error of the lookup comes first.
         if not 0 <= port <= 0xFFFF:
             raise OverflowError(f"{caller}(): port must be 0-65535.")
         if extra and not 0 <= extra[0] <= MAX_FLOWINFO:

@@ -256,19 +256,25 @@ class ScopedLoop(SocketCalls):
             return await in_kernel(protocol_factory)
         if isinstance(sock, ScopedSocket) and isinstance(sock.buffer, Inbox) and not sock.is_in_kernel:
             return _adopt_port(protocol_factory, sock, sock.buffer)
+
         host, number = (local_addr or (ANY, 0))[:2]
         is_own = scope.is_own(host)
         if remote_addr:
+            # A connected socket has one peer, whose address decides between the stack and the kernel.
             route = scope.route(remote_addr[0], only_stack=is_own)
             if route is not None:
                 return await _on_stack(scope, protocol_factory, host, int(number or 0), route, remote_addr[1])
             if number and host in _WILDCARDS and scope.stack is not None:
                 return await self._from_own_port(scope, protocol_factory, host, int(number), remote_addr)
             return await in_kernel(protocol_factory)
+
+        # A fixed port or an address of the service means a server, which Pods must reach.
         if number or is_own:
             return await _on_stack(scope, protocol_factory, host, int(number or 0))
         if sock is not None and is_connected(sock):
             return await in_kernel(protocol_factory)
+
+        # An unconnected client: only each `sendto` will show where its peer is.
         return await _on_both_sides(scope, in_kernel, protocol_factory, sock)
 
     async def _from_own_port(

@@ -659,11 +659,14 @@ class ScopedSocket(patches.Socket):
             raise os_error(errno.EBADF)
         if flags & OOB:
             raise os_error(errno.EOPNOTSUPP, "MSG_OOB in a service")
+
         if isinstance(self.buffer, Stream):
             self._check_ready(self.buffer, is_write=True)
             return self.buffer.send(data, takes_all=self.gettimeout() != 0)
         if not isinstance(self.buffer, Inbox):
-            raise os_error(errno.EPIPE)
+            raise os_error(errno.EPIPE)  # as Linux does for a TCP socket that is not connected
+
+        # The rest is UDP.
         if len(data) > MAX_PAYLOAD:
             raise os_error(errno.EMSGSIZE)
         if not address and self.port is not None:
@@ -671,7 +674,10 @@ class ScopedSocket(patches.Socket):
         if not address:
             raise os_error(errno.EDESTADDRREQ)
         if self.buffer.is_write_shut or isinstance(self.buffer.error, ConnectionRefusedError):
+            # As on Linux, the ICMP error for an earlier datagram fails one later call.
             raise self.buffer.take_error() or os_error(errno.EPIPE)
+
+        # Copied, because the caller may reuse its buffer.
         payload = bytes(data)
         if self.port is not None:
             self._in_loop(partial(self.port.send, payload, address))

@@ -126,32 +126,39 @@ class WorkQueue:
 
     def add(self, key: Key) -> None:
         if key in self._tenants and key in self._queues[self._tenants[key]].running:
+            # The running reconcile may have read the object before this change.
             self._again.add(key)
             return
+
         cooldown = self._cooldowns.get(key, 0) - time.monotonic()
         if cooldown > 0:
             if key not in self._delayed:
                 self._delay(key, cooldown)
-        elif key not in self._shared:
-            tenant = self._tenant_of(key)
-            if self._tenants.get(key, tenant) != tenant:
-                self._leave(key)
-            if self._may_share(key, tenant):
-                self._shared[key] = tenant
-                self._shared_counts[tenant] += 1
-                tenant = _SHARED
-            self._tenants[key] = tenant
-            queue = self._queues.get(tenant)
-            if queue is None:
-                queue = _TenantQueue()
-                self._queues[tenant] = queue
-            if key.kind in self._kinds:
-                queue.last.setdefault(key, time.monotonic())
-            elif key.kind in self._starting_kinds and tenant is not _SHARED:
-                queue.starting.setdefault(key, time.monotonic())
-            else:
-                queue.waiting.setdefault(key, time.monotonic())
-            self._wake_worker()
+            return
+        if key in self._shared:
+            return  # it keeps its place in the shared FIFO
+
+        tenant = self._tenant_of(key)
+        if self._tenants.get(key, tenant) != tenant:
+            self._leave(key)  # it waits in the queue of a tenant to which it no longer belongs
+        if self._may_share(key, tenant):
+            self._shared[key] = tenant
+            self._shared_counts[tenant] += 1
+            tenant = _SHARED
+        self._tenants[key] = tenant
+        queue = self._queues.get(tenant)
+        if queue is None:
+            queue = _TenantQueue()
+            self._queues[tenant] = queue
+
+        if key.kind in self._kinds:
+            fifo = queue.last
+        elif key.kind in self._starting_kinds and tenant is not _SHARED:
+            fifo = queue.starting
+        else:
+            fifo = queue.waiting
+        fifo.setdefault(key, time.monotonic())  # an object that waits already keeps its place and its time
+        self._wake_worker()
 
     async def take(self) -> Key:
         """Wait until an object is due, mark it as running, and return its key. Call `done` or `failed`

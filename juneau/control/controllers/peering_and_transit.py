@@ -75,7 +75,7 @@ class TransitGatewayController(Controller[TransitGateway]):
             yield Key("TransitGateway", changed.name)  # the default table, or another that has its name
 
     async def reconcile(self, gateway: TransitGateway) -> None:
-        table = await self._default_table(gateway)
+        table = await self._ensure_default_table(gateway)
         state = ready(True, "ReconcileSucceeded")
         if table is None:
             other = self.objects.get(TransitGatewayRouteTable, gateway.name)
@@ -85,7 +85,7 @@ class TransitGatewayController(Controller[TransitGateway]):
             state = ready(False, "DefaultRouteTableMissing", f"{other} belongs to {owner}: {hint}")
         await self.report(gateway, state, default_route_table=table.name if table else "")
 
-    async def _default_table(self, gateway: TransitGateway) -> TransitGatewayRouteTable | None:
+    async def _ensure_default_table(self, gateway: TransitGateway) -> TransitGatewayRouteTable | None:
         found = self.objects.get(TransitGatewayRouteTable, gateway.name)
         if found is not None and found.spec.transit_gateway != gateway.name:
             return None
@@ -139,7 +139,9 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
     async def reconcile(self, table: TransitGatewayRouteTable) -> None:
         claim = await self.claim(table, generated_names.TRANSIT_TABLE_IDS, "status.tableID")
         table_id = claimed_id(claim)
-        routes: dict[IPv4Network, ResolvedTransitRoute] = {}
+
+        # Static routes always fit. The attachments share the remaining space, so that one Vpc with many
+        # Subnets cannot displace the routes of the others.
         wanted = [(each, self._subnets(each)) async for each in paced(self._propagating(table))]
         counts = [len(subnets) for _, subnets in wanted]
         shares = _shares(counts, MAX_RESOLVED_ROUTES - len(table.spec.routes))
@@ -148,11 +150,20 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
             for (attachment, subnets), share in zip(wanted, shares, strict=True)
             for subnet in subnets[:share]
         )
+
+        # Of two routes to one destination the first counts, so a static route overrides a propagated one.
+        routes: dict[IPv4Network, ResolvedTransitRoute] = {}
         async for route in paced(chain(self._static(table), propagated)):
             routes.setdefault(route.dst, route)
-        state = ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim))
-        state = self.missing(Key("TransitGateway", table.spec.transit_gateway)) or state
-        states = [state]
+
+        if no_gateway := self.missing(Key("TransitGateway", table.spec.transit_gateway)):
+            readiness = no_gateway
+        elif not table_id:
+            readiness = ready(False, "NotReady", pending(claim))
+        else:
+            readiness = ready(True, "ReconcileSucceeded")
+
+        states = [readiness]
         missing = sum(counts) - sum(shares)
         if missing:
             text = (

@@ -93,25 +93,38 @@ class VpcController(Controller[Vpc]):
         else:
             claim = await self.claim(vpc, generated_names.VPC_IDS, "status.vpcID")
             vpc_id = claimed_id(claim)
-        table = await self._main_table(vpc)
-        await self._endpoint_pool(vpc)
-        cidr = await self._caller_range(vpc)
-        problem = self._problem(vpc, table) if vpc_id else ready(False, "NotReady", pending(claim))
-        state = problem or ready(True, "ReconcileSucceeded", self._too_many_nodes(vpc))
-        restricted = tenancy.is_restricted(vpc, self.installation.tenancy)
-        is_open = vpc.spec.api_server
-        has_pool = vpc.spec.endpoint_pool is not None
-        ended = {_API_SERVER: not is_open, ADDRESSES_AVAILABLE: not has_pool}
+        table = await self._ensure_main_table(vpc)
+        await self._ensure_endpoint_pool(vpc)
+        cidr = await self._ensure_caller_range(vpc)
+
+        if not vpc_id:
+            readiness = ready(False, "NotReady", pending(claim))
+        elif problem := self._why_not_ready(vpc, table):
+            readiness = problem
+        else:
+            readiness = ready(True, "ReconcileSucceeded", self._too_many_nodes(vpc))
+
+        # `report` keeps a condition that it is not given, so remove those of features that are now off.
+        new_conditions = [readiness]
+        obsolete_types = set()
+        if vpc.spec.api_server:
+            new_conditions.append(self._api_server_condition(vpc))
+        else:
+            obsolete_types.add(_API_SERVER)
+        addresses = vpc.status.addresses
+        if vpc.spec.endpoint_pool is None:
+            obsolete_types.add(ADDRESSES_AVAILABLE)
+            addresses = None
+
         await self.report(
             vpc,
-            state,
-            *([self._api_server(vpc)] if is_open else []),
+            *new_conditions,
             *self._range_conditions(vpc, cidr),
-            conditions=tuple(each for each in vpc.status.conditions if not ended.get(each.type)),
-            addresses=vpc.status.addresses if has_pool else None,
+            conditions=tuple(each for each in vpc.status.conditions if each.type not in obsolete_types),
+            addresses=addresses,
             vpc_id=vpc_id,
             main_route_table=table.name if table else "",
-            restricted=restricted,
+            restricted=tenancy.is_restricted(vpc, self.installation.tenancy),
             caller_ranges=(cidr,) if cidr else (),
         )
         if cidr is not None:
@@ -130,7 +143,7 @@ class VpcController(Controller[Vpc]):
         has_provider = any(name != vpc.name for name in self._providers)
         return calls_others and has_provider and vpc.name != DEFAULT_VPC and not vpc.is_deleted
 
-    async def _caller_range(self, vpc: Vpc) -> IPv4Network | None:
+    async def _ensure_caller_range(self, vpc: Vpc) -> IPv4Network | None:
         """Return the Vpc's range of caller addresses, and create an AllocationLease for it if it has none.
 
         A Vpc keeps its range, or gets its earlier one back if that is free, even if it needs none now.
@@ -179,7 +192,7 @@ class VpcController(Controller[Vpc]):
         if moved:
             yield moved
 
-    def _api_server(self, vpc: Vpc) -> Condition:
+    def _api_server_condition(self, vpc: Vpc) -> Condition:
         for found in vpc_api_server_address.hidden(self.objects, vpc, self.installation):
             return condition(_API_SERVER, False, "AddressInUse", found.message)
         service = self.objects.at(vpc_api_server_address.SERVICE)
@@ -188,14 +201,14 @@ class VpcController(Controller[Vpc]):
             return condition(_API_SERVER, False, "ServiceNotFound", text)
         return condition(_API_SERVER, True, "Routed", f"Pods call it at {service.spec.cluster_ip}")
 
-    async def _main_table(self, vpc: Vpc) -> RouteTable | None:
+    async def _ensure_main_table(self, vpc: Vpc) -> RouteTable | None:
         found = self.objects.get(RouteTable, vpc.name)
         if found is not None and found.spec.vpc != vpc.name:
             return None
         spec = RouteTableSpec(vpc=vpc.name)  # the routes are the user's
         return await self.own(vpc, RouteTable(metadata=ObjectMeta(name=vpc.name), spec=spec))
 
-    async def _endpoint_pool(self, vpc: Vpc) -> None:
+    async def _ensure_endpoint_pool(self, vpc: Vpc) -> None:
         name = generated_names.endpoint_pool(vpc.name)
         pool = vpc.spec.endpoint_pool
         if pool is not None:
@@ -223,7 +236,7 @@ class VpcController(Controller[Vpc]):
             "Services for other Vpcs: name a larger Subnet in spec.service.provider.natSourceSubnet"
         )
 
-    def _problem(self, vpc: Vpc, table: RouteTable | None) -> Condition | None:
+    def _why_not_ready(self, vpc: Vpc, table: RouteTable | None) -> Condition | None:
         if table is None:
             other = self.objects.get(RouteTable, vpc.name)
             owner = f"Vpc {other.spec.vpc}" if other and other.spec.vpc != vpc.name else "an earlier Vpc"

@@ -86,6 +86,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             await self.release(endpoint)
             await self.report(endpoint, *unavailable, address="", allocation_claim="", pod_addresses=())
             return
+
         claim = None
         if vpc.spec.endpoint_pool is None:
             text = f"Vpc {vpc.name} has no spec.endpointPool: add one with its cidrs"
@@ -97,26 +98,40 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             allocated = condition("AddressAllocated", False, "Allocating", pending(claim))
         if claim and claim.status.value:
             allocated = condition("AddressAllocated", True, "Allocated", self._taken_names(endpoint))
+
         accepted = self._accepted(endpoint)
         address = claim.status.value.ip if claim else ""
         state = await self._ready(endpoint, allocated, accepted)
+
+        # An endpoint that is not accepted keeps its address, but publishes no backend.
         served_at = address if accepted.status == "True" else ""
         backends = await self._backends(endpoint) if served_at else Backends()
         endpoint, pod_claims = await self._assign_pod_addresses(endpoint, backends.pods)
         ingress = await self._reconcile_ingress_service(endpoint, served_at, state, backends)
         await self.release(endpoint, claim, *pod_claims)
+
+        new_conditions = [allocated, accepted]
+        old_conditions = endpoint.status.conditions
+        if ingress:
+            new_conditions.append(ingress)
+            if ingress.status != "True":
+                # The ingress was asked for, so the endpoint is not ready without it.
+                state = ingress.model_copy(update={"type": "Ready"})
+        else:
+            # `report` keeps a condition that it is not given, so remove that of an earlier ingress.
+            old_conditions = tuple(each for each in old_conditions if each.type != _INGRESS)
         await self.report(
             endpoint,
-            allocated,
-            accepted,
-            *filter(None, [ingress]),
+            *new_conditions,
             *moved(claim),
-            ingress.model_copy(update={"type": "Ready"}) if ingress and ingress.status != "True" else state,
-            conditions=tuple(each for each in endpoint.status.conditions if ingress or each.type != _INGRESS),
+            state,
+            conditions=old_conditions,
             address=address,
             allocation_claim=claim.name if claim else "",
         )
         await self.record(endpoint.key, address)
+
+        # No event says when the API server will accept the ingress Service.
         if ingress and ingress.reason == "Refused":
             raise TryAgain(ingress.message)
 
@@ -146,7 +161,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         old = endpoint.status
         time = now()
         if not (limit or old.pod_addresses or old.condition(POD_ADDRESSES)):
-            return endpoint, []
+            return endpoint, []  # the feature is off, and has left nothing to release
+
         kept = {each.pod: each for each in pod_addresses.kept(old.pod_addresses, backends, limit, time)}
         pool = generated_names.endpoint_pool(endpoint.spec.vpc)
         claims = []
@@ -160,12 +176,21 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                 addresses.append(PodAddress(pod=pod, address=claim.status.value.ip, freed_at=freed_at))
             else:
                 why = pending(claim)
+
+        # No event says when the address of a former backend may be released.
         seconds = pod_addresses.seconds_until_release(addresses, time)
         if seconds is not None:
             self.again_after(endpoint.key, seconds)
-        states = [pod_addresses.state(addresses, backends, why)] if limit else []
-        others = tuple(each for each in old.conditions if limit or each.type != POD_ADDRESSES)
-        return await self.report(endpoint, *states, conditions=others, pod_addresses=tuple(addresses)), claims
+
+        if limit:
+            states = [pod_addresses.state(addresses, backends, why)]
+            others = old.conditions
+        else:
+            # `report` keeps a condition that it is not given, so remove that of the feature.
+            states = []
+            others = tuple(each for each in old.conditions if each.type != POD_ADDRESSES)
+        updated = await self.report(endpoint, *states, conditions=others, pod_addresses=tuple(addresses))
+        return updated, claims
 
     async def _reconcile_ingress_service(
         self, endpoint: VpcEndpoint, address: str, state: Condition, backends: Backends

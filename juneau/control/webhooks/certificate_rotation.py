@@ -117,22 +117,29 @@ class CertificateRotation:
         secret = await self._connection.request("GET", self._secret)
         data = {key: base64.b64decode(value) for key, value in (secret.get("data") or {}).items()}
         chain = data.get("tls.crt", b"")
+
         known = frozenset[str]()
         problem = defect(Certificate(chain, data.get("tls.key", b"")), data.get("ca.crt", b""))
         if not problem:
             self._authorities = data["ca.crt"]
             known = hosts_of(chain)
-        elif data:
+        elif data:  # an empty Secret is normal after the installation
             log.warning("replace the certificate of the webhooks: %s", problem)
+
         if problem or remaining(chain) < _RENEW or not known >= self._hosts:
+            # Keep the known host names, which other replicas serve.
             data = self._renewed(self._authorities, self._hosts | known)
             secret["data"] = {key: base64.b64encode(value).decode() for key, value in data.items()}
             await self._connection.request("PUT", self._secret, secret)
             log.info("the webhooks have a new certificate")
             self._authorities = data["ca.crt"]
         await self._trust(self._authorities)
+
+        # Change to a new certificate only at the second read, when all API servers trust its CA.
         found = Certificate(data["tls.crt"], data["tls.key"])
-        if found != self._served and (found == self._seen or self._served is None):
+        if self._served is None:
+            self._serve(found)  # there is no other to serve meanwhile
+        elif found != self._served and found == self._seen:
             self._serve(found)
         self._seen = found
 

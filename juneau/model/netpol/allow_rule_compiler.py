@@ -61,14 +61,18 @@ def compile_grants(
     out.
     """
     unions = UnionCache(work)
+
+    # A port's name is resolved on the destination. For ingress, that is this Pod.
     own: defaultdict[PortName, list[int]] = defaultdict(list)
     if direction is Direction.INGRESS:
         for name, number in pod.ports:
             own[name].append(pack(name.protocol, number, number))
+
     granted: defaultdict[PeerSelector | Block, set[PortSet]] = defaultdict(set)
     for policy in policies:
         for peers, ports, names in (yield from policy.body.rules(direction)):
             if direction is Direction.EGRESS:
+                # The number can differ for each peer, so the name becomes part of the peer's selector.
                 work.spend(_NAME_COST * len(peers) * len(names))
                 for named in (with_port(peer, name) for name in names for peer in peers):
                     granted[named].add(ALL_PORTS)
@@ -82,6 +86,8 @@ def compile_grants(
                     granted[peer].add(ports)
                     yield
         yield
+
+    # An ipBlock can be compiled now. The entries of a selector depend on the Pods that it matches.
     blocks = {}
     pods = {}
     for peer, sets in granted.items():

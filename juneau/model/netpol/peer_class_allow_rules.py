@@ -352,23 +352,33 @@ class ClassGrants:
         """Update what a rule set grants to the classes in `only`, or to all classes if that is None."""
         asked = found.grants.pods
         by_selector = scope.classes.by_selector
+        if (scope.group, found.namespace) in self._denied:
+            selector_ids = set()  # over its quota of map entries, the namespace fails closed
+        else:
+            selector_ids = asked.keys() & by_selector.keys()
+
         wanted: defaultdict[int, set[PortSet]] = defaultdict(set)
-        is_denied = (scope.group, found.namespace) in self._denied
-        for selector_id in () if is_denied else asked.keys() & by_selector.keys():
+        for selector_id in selector_ids:
             pods, ports = asked[selector_id]
             classes = by_selector[selector_id]
             for number in classes if only is None else classes.keys() & only:
                 name = pods.port
                 if name:
+                    # A named port of an egress rule: take the numbers that it has in this class.
                     ports = yield from port_set(pack(name.protocol, each, each) for each in classes[number])
                 wanted[number].add(ports)
                 yield
             yield
+
+        # Revoke what is no longer wanted. Classes outside `only` were not recomputed, and keep their grants.
         granted = scope.granted.setdefault(found.number, {})
-        for number in (granted.keys() if only is None else granted.keys() & only) - wanted.keys():
+        recomputed = granted.keys() if only is None else granted.keys() & only
+        for number in recomputed - wanted.keys():
             del granted[number]
             changes.add(PolicyPart(Layer.GRANTS, self._vpc, (found.number, number), scope.remote))
             yield
+
+        # Policies are additive, so a class gets the ports of all selectors that match it.
         for number, sets in wanted.items():
             ports = yield from unions.of(sets)
             if granted.get(number) != ports:

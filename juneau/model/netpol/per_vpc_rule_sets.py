@@ -158,18 +158,24 @@ class VpcRules:
         """
         used = [each for each in self.sets_in.get(namespace, {}).values() if each.users]
         sizes = {each: 0 for each in used if each in outdated or each.refusal}
+
+        # The rule sets that stay as they are keep their part of the namespace's two quotas.
         others = [each for each in used if each not in sizes]
         need = f"more than {NAMESPACE_WORK} list items and prefixes"
         work = Budget(NAMESPACE_WORK - sum(each.work for each in others), need)
         left = NAMESPACE_ENTRIES - sum(each.grants.addresses.entries for each in others)
+
         for found in sizes:
             found.policies = self._context.policies(found)
             for policy in found.policies:
+                sizes[found] += 1
                 if policy.body.problem:
                     changes.problems[policy] = policy.body.problem
-                sizes[found] += 1 if policy.body.problem else 1 + policy.body.size
+                else:
+                    sizes[found] += policy.body.size
                 yield
             yield from self.classes.unlink(found)
+
         for found in sorted(sizes, key=lambda each: (sizes[each], each.number)):
             before = found.grants.addresses
             available = work.left
@@ -181,6 +187,7 @@ class VpcRules:
                 )
                 yield from self.classes.link(found)
             except OverQuota as error:
+                # Fail closed: its Pods stay isolated, and nothing is allowed.
                 found.grants = Grants()
                 found.work = 0
                 found.refusal = str(error)
@@ -190,6 +197,7 @@ class VpcRules:
                 left = entries.left
             if found.grants.addresses.number != before.number:
                 changes.add(PolicyPart(Layer.ADDRESSES, self.name, (found.number,)))
+
         self._address_entries[namespace] = NAMESPACE_ENTRIES - left
         if not used:
             del self._address_entries[namespace]

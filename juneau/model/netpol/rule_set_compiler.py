@@ -372,19 +372,27 @@ class RuleSets:
             yield
             selectors = frozenset(each for each in new.selectors if selecting[each].policies[direction])
             if not selectors:
-                continue
+                continue  # no policy isolates the Pod in this direction
+
+            # Pods with the same key share a rule set. Only ingress rules refer to the Pod's own named ports.
             ports = pod.ports if direction is Direction.INGRESS else ()
             key = direction, pod.namespace, selectors, ports
             if old is new and direction in new.sets and new.sets[direction].selectors == selectors:
                 known[key] = new.sets[direction].number
             elif key not in known:
+                # Sorted, so that the id is the same after a restart of the daemon.
                 ordered = sorted(
                     (selecting[each] for each in selectors), key=lambda s: s.selector.requirements
                 )
                 texts = ", ".join(each.text for each in ordered)
                 known[key] = content_id(f"{direction} {pod.namespace} [{texts}] {sorted(ports)}")
-            found = self._vpcs[new.vpc].sets.get(known[key]) if new.vpc in self._vpcs else None
-            sets[direction] = found or RuleSet(known[key], pod.namespace, direction, selectors, pod)
+
+            found = None
+            if new.vpc in self._vpcs:
+                found = self._vpcs[new.vpc].sets.get(known[key])
+            if found is None:
+                found = RuleSet(known[key], pod.namespace, direction, selectors, pod)
+            sets[direction] = found
         self._switch(ifindex, old, _Guarded(new.vpc, pod, new.selectors, sets), changes)
 
     def _switch(

@@ -70,8 +70,11 @@ async def open_stack(
     if not isinstance(linger_s, int | float):
         raise Misuse(f"open_stack: linger_s={linger_s!r}, allowed seconds (math.inf for no limit)")
     ips = [parse_ip(str(address)) for address in addresses]
+
     with ExitStack() as undo:
         framing = Framing() if fd is None else framing_of(fd, undo)
+
+        # Only a virtio-net header can ask the kernel for checksums and segmentation.
         offload = framing.vnet_bytes > 0
         stack = Stack(
             link=Link(mtu, checksum_offload=offload, tso=offload),
@@ -83,17 +86,20 @@ async def open_stack(
         stack.answers_everywhere = any_destination
         for ip in ips:
             stack.add_address(ip)
+
         io: PacketIo
         if fd is not None:
+            # The descriptor stays the caller's, so restore its mode at the end.
             undo.callback(os.set_blocking, fd, os.get_blocking(fd))
             os.set_blocking(fd, False)
             io = DescriptorIo(stack, fd, framing)
         elif read is not None and write is not None:
             io = CallableIo(stack, read, write)
+
         try:
             async with _CancelledBy(io.failure):
                 yield io.astack
-            await _linger(io, linger_s)
+            await _linger(io, linger_s)  # not after an exception, which resets the connections at once
         finally:
             await io.close()
 

@@ -75,13 +75,17 @@ class SendQueue:
         """Return the bytes from `start` up to `end`, which must be in the queue, as one or more buffers."""
         if self._tail:
             self._join()
+
+        # Find the chunk that contains `start`. With a single chunk, spare the search.
         index = 0 if len(self._starts) == 1 else bisect_right(self._starts, start, self._head) - 1
         chunk = self._chunks[index]
         at = self._starts[index]
         if end - at <= len(chunk):
             if start == at and end - at == len(chunk):
-                return (chunk,)
+                return (chunk,)  # a slice would allocate an object
             return (chunk[start - at : end - at],)
+
+        # The range spans several chunks. Joining them would copy the data.
         views = [chunk[start - at :]]
         start = at + len(chunk)
         while start < end:

@@ -227,16 +227,21 @@ def _count(options: dict[int, bytes], code: int) -> int:
 
 
 def _read_packet(body: bytes, interfaces: list[str]) -> Packet:
+    # An Enhanced Packet Block begins with five words: the interface, the two halves of the timestamp, and the
+    # captured and the original length.
     if len(body) < 20:
         raise Malformed("pcapng.packet", len(body), low=20)
     number, high, low, captured, _ = struct.unpack_from("<IIIII", body)
     name = _name(interfaces, number)
     if captured > len(body) - 20:
         raise Malformed("pcapng.captured", captured, low=0, high=len(body) - 20)
-    options = _read_options(body[20 + captured + -captured % 4 :])
+
+    padding = -captured % 4  # the options begin at a multiple of 4 bytes
+    options = _read_options(body[20 + captured + padding :])
     flags = options.get(_EPB_FLAGS, b"").ljust(4, b"\0")
+    direction = flags[0] & 3
     comment = _text(options[_OPT_COMMENT]) if _OPT_COMMENT in options else None
-    return Packet(name, high << 32 | low, body[20 : 20 + captured], flags[0] & 3, comment)
+    return Packet(name, high << 32 | low, body[20 : 20 + captured], direction, comment)
 
 
 def _read_options(data: bytes) -> dict[int, bytes]:

@@ -112,6 +112,7 @@ def _parse_any(data: Buffer) -> Options:
     sack_ok = False
     timestamps: tuple[int, int] | None = None
     sack: tuple[SackBlock, ...] = ()
+
     at = 0
     end = len(data)
     while at < end:
@@ -121,11 +122,16 @@ def _parse_any(data: Buffer) -> Options:
         if kind == _NOP:
             at += 1
             continue
+
+        # All other options have a length (RFC 9293, 3.1). If that is missing or impossible, keep the options
+        # so far, as Linux does.
         if at + 1 >= end:
             break
         size = data[at + 1]
         if size < 2 or at + size > end:
             break
+
+        # An unknown option, or one with the wrong length for its kind, is skipped.
         if kind == _TS and size == 10:
             timestamps = _TIMESTAMP.unpack_from(data, at + 2)
         elif kind == _SACK and size >= 10 and size % 8 == 2:
@@ -134,7 +140,7 @@ def _parse_any(data: Buffer) -> Options:
         elif kind == _MSS and size == 4:
             mss = data[at + 2] << 8 | data[at + 3]
         elif kind == _WSCALE and size == 3:
-            wscale = min(data[at + 2], MAX_WSCALE)
+            wscale = min(data[at + 2], MAX_WSCALE)  # RFC 7323, 2.3
         elif kind == _SACK_OK and size == 2:
             sack_ok = True
         at += size

@@ -122,6 +122,8 @@ class MapWriter:
         if is_same:
             for _ in self._plane.maps.verifying():
                 await self._hand_over()
+
+        # Recompute the entries. That includes the owners of failed writes, which so need no retry.
         keys = [dict.fromkeys(await feature.apply_all(view)) for feature in self.features]
         self._failed.clear()
         touched = set(self._owners.busy)
@@ -134,14 +136,20 @@ class MapWriter:
                 made = await self._make_first(every)
         finally:
             self._touched = None
+
+        # What a change has written meanwhile is newer than what was computed here.
         for owner in touched:
             made[owner] = UNCHANGED
             keys[owner.feature][owner.key] = None
+
+        # Forget the dependencies of owners that are gone, and the shortages of those that are tried again.
         for owner in list(self._owners.dependencies.owners()):
             if owner.key not in keys[owner.feature]:
                 self._owners.dependencies.set(owner, frozenset())
         for owner in [each for each in self._owners.shortages if made.get(each) is not UNCHANGED]:
             del self._owners.shortages[owner]
+
+        # The features' other kernel state is written even if a map has failed.
         nics = _with_changes(nics, before, set(view.all(Nic).values()))
         owned: Iterable[OwnedEntries] = made.items()
         with postponed(PlaneError, failed):
@@ -239,11 +247,14 @@ class MapWriter:
             for number in self._triggered_by.get(changed[0], ())
             for key in await self.features[number].apply_change(view, versions)
         }
+
         again = dict.fromkeys(self._failed.pop(changed, ()))
         if is_new:
             reads = (dependency for item in versions for dependency in dependencies_on(view, item))
             concerned |= self._owners.dependencies.readers({*reads, *map(use_of, uses)})
         else:
+            # Retries can go on for ever, so they must be cheap. A large owner is recomputed only if it has
+            # failed, and may fit now.
             concerned = {owner: None for owner in concerned if not self._owners.is_large(owner)}
             for owner in filter(self._owners.is_large, list(again)):
                 shortage = self._owners.lasting_shortage(owner)
@@ -251,6 +262,7 @@ class MapWriter:
                     failed.append(shortage)
                     self._failed[changed].append(owner)
                     del again[owner]
+
         gone, not_written = await self._write(
             concerned | again, change_impact.tenant(view, versions[-1]), failed
         )
@@ -295,9 +307,13 @@ class MapWriter:
         """
         errors: dict[EntryOwner, PlaneError] = {}
         deferred: set[str] = set()
+
         for owner in sorted(owners, key=_FEATURE):
             tenant = self._owners.tenant_of(owner)
             spent = budget.spent
+
+            # Other tenants' owners must not delay the payer. Once one is deferred, so are the later ones of
+            # its tenant, because their entries may refer to it.
             is_own = not payer or tenant in ("", payer)
             must_wait = tenant in deferred or for_others > _FOR_OTHERS or owner in self._owners.busy
             may_try = is_own or not must_wait
@@ -313,6 +329,7 @@ class MapWriter:
             await budget.spend(0)
             if not is_own:
                 for_others += budget.spent - spent
+
         self._note_lost()
         await self._after_write(view, written, errors)
         for owner, cause in errors.items():

@@ -46,6 +46,8 @@ class PolicyDenials:
         start = self._read_at
         self._read_at = time.time()
         denials = [each async for each in paced(records)]
+
+        # BPF's counts only grow, so log their increase. A new dictionary forgets the evicted entries.
         before = self._counts
         self._counts = {}
         view = self._node.view
@@ -54,12 +56,19 @@ class PolicyDenials:
             pod = self._pods.by_ifindex.get(denial.ifindex)
             self._counts[key] = _count(denial)
             packets = _increase(before.get(key, 0), _count(denial))
-            vpc = view.vpcs.get(pod.vpc) if pod else view.vpc_by_id.get(denial.quota_of or 0)
+
+            if pod:
+                vpc = view.vpcs.get(pod.vpc)
+            else:
+                # A Vpc's overflow record names no Pod. It counts the denials that got no record.
+                vpc = view.vpc_by_id.get(denial.quota_of or 0)
             if not (packets and vpc and vpc.logs_flows):
                 continue
             if pod is None:
                 pending[vpc.name].skipped += packets
                 continue
+
+            # Name the policies as they were at the last denied packet; they may have changed since.
             totals = Totals(start, max(start, self._read_at - denial.idle_s), packets=packets)
             changed = tuple(self._history.at(totals.end, Policy, pod.identity.namespace).items())
             member = self._member(denial.ifindex, pod, totals.end)

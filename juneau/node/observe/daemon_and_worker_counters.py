@@ -31,6 +31,8 @@ async def count(node: Node) -> NodeCounters:
     plane: Counter[str] = Counter()
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
+
+    # The counters of the processes of services.
     of_workers = await node.workers.counters()
     async for (source, vpc_id, subnet_id, service), events in paced(of_workers.items()):
         if source == "service":
@@ -39,15 +41,20 @@ async def count(node: Node) -> NodeCounters:
             plane.update(events)
         else:
             stacks[vpc_id].update(events)
+
+    # Those of this process. The queries that BPF has answered from its cache count for the DNS service.
     async for vpc_id, stack in paced(node.stacks):
         stacks[vpc_id].update(stack.stack.counters.snapshot())
     await run_paced(node.plane.dns_cache.report_hits())
     async for labels, counts in paced(node.registry.metrics.snapshot().items()):
         services[labels].update(counts)
+
+    # Those of the kernel: BPF, the TAPs' queues and nftables.
     dropped = node.plane.drops()
     dropped["tap.overflow"] += node.workers.overflows()
     dropped |= {f"nft.{name}": number for name, number in (await node.firewall_drops()).items()}
     passed = {f"bpf.{name}": number for name, number in node.plane.passes().items()}
+
     for name, number in (plane + node.plane.counters).items():
         if node.plane.is_drop(name):
             dropped[name] = number

@@ -25,7 +25,8 @@ async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, A
     view = node.view
     cluster_rules = node.feature(ClusterNetworkPolicies).table.by_id
     if not rule_sets.has_rules and not cluster_rules:
-        return
+        return  # no denial can be current, so spare reading the map
+
     nics = {nic.ifindex: nic for nic in view.all(Nic).values()}
     found = await asyncio.to_thread(read_denials, node.plane.settings)
     isolating: dict[tuple[int, str], list[str]] = {}
@@ -41,11 +42,17 @@ async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, A
         subnet = view.subnet_by_vni.get(nic.tenant.subnet_id) if nic else None
         if pod is None or subnet is None:
             continue
+
+        # A Pod can have many denied flows, so look up its policies once for each direction.
         side = denial.ifindex, denial.direction
         if side not in isolating:
             isolating[side] = [each.name for each in rule_sets.isolating(pod, denial.direction) if each.name]
+        if denial.cluster_rule:
+            policies = [cluster_rules[denial.cluster_rule].title]
+        else:
+            policies = isolating[side]  # a NetworkPolicy has no deny rule that could be named
+
         peer = view.pods_by_vpc_ip.get((subnet.vpc, denial.peer))
-        policies = [cluster_rules[denial.cluster_rule].title] if denial.cluster_rule else isolating[side]
         yield {
             "vpc": subnet.vpc,
             "pod": f"{pod.namespace}/{pod.name}" if pod.name else str(pod.address),

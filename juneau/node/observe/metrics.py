@@ -146,11 +146,17 @@ async def _of_services(rows: list[service_and_failure_stats.Row]) -> AsyncIterat
     opened = Counter[tuple[str, ...]]()
     ready: dict[tuple[str, str], int] = {}
     async for row in paced(rows):
+        # Adding 0 creates the series too, so that a service always has both.
         subnets[row["service"], "bound"] += bool(row["address"]) and not row["error"]
         subnets[row["service"], "failed"] += bool(row["error"])
+
         place = row["vpc"], row["service"]
         opened[place] += row["connections"]
-        ready[place] = int(ready.get(place, 1) and not row["error"] and NOT_READY not in row)
+        if row["error"] or NOT_READY in row:
+            ready[place] = 0  # one such Subnet counts for its whole Vpc
+        else:
+            ready.setdefault(place, 1)
+
     yield Family("service_subnets", "Subnets where a service should answer.", ("service", "state"), subnets)
     yield Family("service_ready", "0 if a service has failed or is not ready.", ("vpc", "service"), ready)
     yield Family("service_connections", "Open TCP connections.", ("vpc", "service"), opened)

@@ -117,6 +117,8 @@ def _trace_address(
     `to` gives the port and protocol. `vpc` names the Vpc whose Pod is meant as the target, or is "" for any.
     """
     view = node.view
+
+    # A packet to the sender itself never reaches BPF.
     is_node = pod.vpc == DEFAULT_VPC and address in view.node_addresses
     if address.is_loopback or (address == pod.ip and not is_node):
         itself = Key("Pod", pod.name, pod.namespace)
@@ -125,6 +127,8 @@ def _trace_address(
     group = _group_address(view, pod, address)
     if group:
         return _result("dropped", group) | {"counter": f"bpf.{PlaneCounter.DROP_BROADCAST.label}"}
+
+    # A packet of the cluster network reaches BPF only after the node's DNAT, if at all.
     dialled = address
     port = to.port
     inside = dnat_target(view, address, port, to.proto) if pod.vpc == DEFAULT_VPC else None
@@ -134,6 +138,8 @@ def _trace_address(
         address, port = inside
     elif _is_on_node(view, pod, address):
         return _result("not carried by juneau", _not_carried(view, address))
+
+    # A dry run of the BPF program decides. The features only explain its result.
     is_local = pod.vpc != DEFAULT_VPC and address in view.subnets[pod.subnet].cidr
     probe = TracePacket(_ifindex_of(node, pod), pod.ip, address, port, to.proto, is_local)
     packet = TracedPacket(view, pod, probe, node.plane.predict(probe), vpc)

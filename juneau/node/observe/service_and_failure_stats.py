@@ -72,8 +72,9 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
     opened, of_workers = await asyncio.gather(_open_connections(node), node.workers.status())
     async for found in paced(chain(node.host.rows(), of_workers)):
         if not isinstance(found, dict):
-            continue
+            continue  # a worker runs third-party code, and may send any JSON
         service, vpc, subnet, listener, error = (str(found.get(field, "")) for field in Status._fields)
+
         row = rows.get((service, subnet))
         if row is None:
             events = _events(node.view, counted, service, subnet) if counted else {}
@@ -89,6 +90,8 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
                 "failures": sum(n for event, n in events.items() if meaning(event, SERVICE).is_failure),
             }
             rows[service, subnet] = row
+
+        # There is one status for each listener. The row gets all ports, and the first address and error.
         address, _, port = listener.partition(":")
         row["address"] = row["address"] or address
         row["error"] = row["error"] or error
@@ -150,10 +153,13 @@ async def page(node: Node, health: Health) -> AsyncIterator[tuple[str, Row]]:
         "packets": sum(counted.passed.get(f"bpf.{name}", 0) for name in _PACKETS),
     }
     yield "node", whole
+
     async for row in connections.with_workers(node, "oldest", connections.oldest(node)):
+        # A worker runs third-party code, so skip a row that lacks the expected fields.
         match row:
             case {"send_queue": int(), "info": {"bytes_received": int(), "bytes_acked": int(), "rtt": int()}}:
                 yield "connections", _connection(row)
+
     async for subnet in paced(list(view.subnets.values())):
         if view.uses(subnet.vpc):
             yield "subnets", {"name": subnet.name, "vpc": subnet.vpc, "cidr": str(subnet.cidr)}

@@ -86,8 +86,12 @@ class DenialEvents:
         rule_sets = self._node.feature(Policies).rule_sets
         pod = rule_sets.guarded(side.ifindex)
         subnet = view.subnet_by_vni.get(nic.tenant.subnet_id)
-        if pod is None or not pod.name or subnet is None or self._by_namespace.wait_s(now, pod.namespace):
-            return
+        if pod is None or not pod.name or subnet is None:
+            return  # there is no Pod that could get the Event
+        if self._by_namespace.wait_s(now, pod.namespace):
+            return  # the namespace has used its quota of Events
+
+        # Report only flows that no recent Event has named, those with the most packets first.
         flows: Counter[str] = Counter()
         async for each in paced(denials):
             flows[_flow(view, subnet, pod.namespace, each)] += each.packets + each.audited
@@ -97,9 +101,10 @@ class DenialEvents:
             return
         policies = [each.name[:_NAME] for each in rule_sets.isolating(pod, side.direction)]
         if not policies and not side.by_cluster_policy:
-            return
+            return  # the policies were removed after the denial
         self._by_namespace.charge(now, pod.namespace)
         self._reported[side] = reported | dict.fromkeys(new[:_LISTED], now)
+
         audit = self._node.plane.settings.audit_policies
         verb = "would be denied, but the node only audits" if audit else "denied"
         cause = f"no rule of NetworkPolicy {_listed(policies, ', ')} allows it"

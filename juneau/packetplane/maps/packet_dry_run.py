@@ -260,12 +260,17 @@ class Predictor:
 
         `number` selects the source port, so that the runs for different backends are different flows.
         """
+        # The dry run has flow tables of its own, but must meet the Vpc's real use of its quota.
         self._copy_flow_counts(nic.vpc_id)
         counter, _ = self._run(probe.ifindex, _first_packet(probe, nic, mac, _FIRST_PORT + number % _PORTS))
         raw_flow, *raw_verdicts = self._take_scratch("new_flow", "egress_verdict", "ingress_verdict")
         flow = abi.EndpointFlowValue.unpack(raw_flow)
+
+        # A packet for a closed port of a virtual address also goes to the stack, which refuses it. Its flow
+        # record has the id of ICMP.
         records = map(abi.FlowValue.unpack, self._private[abi.FLOW_MAP].items().values())
         is_served = probe.proto == Protocol.ICMP or any(each.service_id != ServiceId.ICMP for each in records)
+
         source = IPv4Address(flow.nat_ip)
         is_caller = source in caller_addresses.SPACE and flow.vpc_id != flow.backend_vpc_id
         return Prediction(

@@ -205,13 +205,18 @@ class Zone:
             case [b"ns", b"dns"]:
                 return {Type.A: [self._a(name, server)] if server else []}
             case [b"dns"] | [b"svc"] | [b"pod"]:
+                # An empty non-terminal. NXDOMAIN would deny all names below it too (RFC 8020).
                 return {}
             case [namespace, b"svc" | b"pod"]:
-                return {} if self._is_visible(_text(namespace), caller) else None
+                if not self._is_visible(_text(namespace), caller):
+                    return None  # a tenant must not learn which namespaces others have
+                return {}
             case [*left, service, namespace, b"svc"]:
                 key = _text(namespace), _text(service)
                 found = self._service(key, caller) or self._own_resolver(key, server)
-                return None if found is None else self._service_node(name, qtype, left, found, caller)
+                if found is None:
+                    return None
+                return self._service_node(name, qtype, left, found, caller)
             case [dashed, namespace, b"pod"]:
                 return self._pod_node(name, _text(dashed), _text(namespace), caller)
             case [*left, last] if last == _VIRTUAL:

@@ -64,17 +64,24 @@ class Inspector:
         caller = self._resolver.caller(tenant, client)
         if caller is None or where.dns is None or not caller.settings.enabled:
             raise QuestionError(f"Subnet {where.name} has no DNS service")
+
+        # Ask as over TCP, so that the answer is not truncated, and count apart from the tenant's metrics.
         message = _message(qname, qtype)
         events = Counter[str]()
         outcome = self._resolver.resolve(message, tenant, client, events, tcp=True)
-        wire = await outcome() if callable(outcome) else outcome
+        if callable(outcome):
+            wire = await outcome()  # the answer needs an upstream server
+        else:
+            wire = outcome
         assert wire is not None, "only malformed queries get no answer"
+
+        rcode = wire[3] & 0x0F
         return {
             "vpc": caller.vpc.name,
             "subnet": where.name,
             "client": client,
-            "rcode": _rcode(wire[3] & 0x0F),
-            **self._origin(parse_query(message), caller, events, wire[3] & 0x0F),
+            "rcode": _rcode(rcode),
+            **self._origin(parse_query(message), caller, events, rcode),
             "events": events,
             "message": wire.hex(),
         }

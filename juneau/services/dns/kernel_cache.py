@@ -164,16 +164,23 @@ def _of_answer(query: Query, answer: Answer) -> KernelReply | None:
     """
     if len(answer.answers) > MAX_RECORDS or len(answer.additional) > 1:
         return None
+
     message = build_answer(query, answer, TCP_MAX)
     offsets = _data_offsets(query, message)
     reply = KernelReply(message, [at - _TTL_BEFORE_DATA for at in offsets])
+
     final = [record for record in answer.answers if record.rtype != Type.CNAME]
     if len(final) < 2:
-        return reply
+        return reply  # nothing to shuffle
+
+    # BPF swaps only the addresses, so the records must be equal in all else.
     if {record[:3] for record in final} != {(final[0].owner, Type.A, final[0].ttl)}:
         return None
+
+    # They follow the CNAMEs, and are of equal size.
     places = offsets[len(answer.answers) - len(final) : len(answer.answers)]
-    return reply._replace(shuffled=range(places[0], places[-1] + 1, places[1] - places[0]))
+    record_bytes = places[1] - places[0]
+    return reply._replace(shuffled=range(places[0], places[-1] + 1, record_bytes))
 
 
 def _of_upstream(query: Query, reply: Reply, freshness: Freshness) -> KernelReply:

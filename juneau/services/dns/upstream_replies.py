@@ -216,9 +216,12 @@ def build_from_reply(query: Query, reply: Reply, limit: int, *, age: int = 0) ->
     body = reply.body
     counts = reply.counts
     flags = reply.flags & (TC | AD)
+
+    # Only a query with EDNS gets an OPT record, and then also in a truncated answer (RFC 6891, 7).
     opt = build_opt(reply.rcode, do=query.do) if query.edns is not None else b""
     space = limit - HEADER_BYTES - len(query.question) - len(opt)
     if len(body) > space:
+        # Compression pointers lead backwards, so the records before the cut stay valid.
         fitting = [end for end in reply.answer_ends if end <= space]
         end_of_body = fitting[-1] if fitting else 0
         body = body[:end_of_body]
@@ -226,6 +229,8 @@ def build_from_reply(query: Query, reply: Reply, limit: int, *, age: int = 0) ->
         flags = flags | TC
     if age or reply.is_corrected:
         body = _aged(body, reply.ttls, age)
+
+    # RD and CD are copied from the query. The upper bits of the response code are in the OPT record.
     flags |= QR | RA | query.flags & (RD | CD) | reply.rcode & RCODE
     head = pack_header(query.ident, flags, 1, counts[0], counts[1], counts[2] + (1 if opt else 0))
     return head + query.question + body + opt

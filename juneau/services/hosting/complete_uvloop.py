@@ -66,6 +66,8 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
             is_plain = happy_eyeballs_delay is None and not interleave
             if is_plain or host is None or options.get("sock") is not None:
                 return await super().create_connection(protocol_factory, host, port, **options)
+
+            # uvloop lacks Happy Eyeballs (RFC 8305), so connect here, and give it the socket.
             import aiohappyeyeballs
 
             hints = {name: options.pop(name, 0) for name in ("family", "proto", "flags")}
@@ -80,9 +82,12 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
                 interleave=interleave,
             )
         except OSError as error:
+            # asyncio groups only the errors of connecting, not those of the lookup or the TLS handshake.
             if all_errors and not isinstance(error, socket.gaierror | ssl.SSLError):
                 raise ExceptionGroup("create_connection failed", [error]) from None
             raise
+
+        # With a socket instead of a host, uvloop does not know which name the certificate must have.
         if options.get("ssl") and options.get("server_hostname") is None:
             options["server_hostname"] = host
         try:

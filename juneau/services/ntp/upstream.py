@@ -78,6 +78,8 @@ class Reply(NamedTuple):
         possible error of 16 s or more.
         """
         packet = self.packet
+
+        # With stratum 0, the reference id is a kiss code (RFC 5905, 7.4).
         if packet.stratum == 0 and packet.reference_id == b"RATE":
             raise KissOfDeathRate("the server limits the rate of queries (RATE)")
         if packet.stratum == 0 and packet.reference_id in (b"DENY", b"RSTR"):
@@ -86,6 +88,9 @@ class Reply(NamedTuple):
             raise UnusableReply("the server's clock is not synchronised")
         if packet.stratum >= MAX_STRATUM:
             raise UnusableReply(f"the server's stratum is {packet.stratum}, allowed less than {MAX_STRATUM}")
+
+        # The delay is the round trip without the server's own time. The clocks' precision can make it
+        # slightly negative, so allow 1 ms.
         receive = from_timestamp(packet.receive)
         transmit = from_timestamp(packet.transmit)
         delay = self.received - self.sent - (transmit - receive)
@@ -93,8 +98,11 @@ class Reply(NamedTuple):
             raise UnusableReply("the server's timestamps contradict each other")
         if packet.root_delay // 2 + packet.root_dispersion >= MAX_DISPERSION:
             raise UnusableReply("the server's time may be wrong by more than 16 s")
+
+        # The offset assumes that both directions take equally long.
+        offset = (receive - self.sent + transmit - self.received) // 2
         return ClockReading(
-            (receive - self.sent + transmit - self.received) // 2,
+            offset,
             self.received,
             packet.stratum + 1,
             packet.leap,

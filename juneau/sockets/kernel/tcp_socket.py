@@ -341,22 +341,33 @@ class TcpSocketFile(SocketFile):
 
     def receive(self, size: int, flags: int) -> Received:
         if flags & ERRQUEUE:
-            raise os_error(errno.EAGAIN)
+            raise os_error(errno.EAGAIN)  # the error queue is always empty
         if self.listeners or self.is_taken_over:
             raise os_error(errno.ENOTCONN)
         if flags & OOB:
-            raise os_error(errno.EINVAL)
-        least = size if flags & WAITALL else min(size, self.options.number(socket_options.RCVLOWAT))
+            raise os_error(errno.EINVAL)  # as on Linux without urgent data
+
+        if flags & WAITALL:
+            least = size
+        else:
+            least = min(size, self.options.number(socket_options.RCVLOWAT))
         deadline = self._deadline(flags, socket_options.RCVTIMEO)
+
+        # On Linux, a blocking read of 0 bytes waits for data too.
         if not size and self.blocking and not flags & DONTWAIT and not self._is_at_eof():
             self.wait(lambda: self._is_at_eof() or self.unread(), deadline, "recv")
             return Received(b"", 0)
+
         data = self._collect(size, least, deadline, peeks=bool(flags & PEEK))
         if not data and not self._has_fin and not self.unread():
+            # This is not the peer's end of file. A pending error is reported only now, after all data.
             self._raise_error()
             if not self._read_shut:
                 raise os_error(errno.ENOTCONN)
-        return Received(b"" if flags & TRUNC else bytes(data), len(data))
+
+        if flags & TRUNC:
+            return Received(b"", len(data))  # on TCP, MSG_TRUNC discards the data
+        return Received(bytes(data), len(data))
 
     def _collect(self, size: int, least: int, deadline: float | None, *, peeks: bool) -> bytearray:
         """Return up to `size` bytes, once there are `least`, no more can arrive, or `deadline` has passed.

@@ -83,19 +83,25 @@ def differing_lists(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterato
     owner = new if isinstance(new, Subnet) else vpc
     listed = owner.spec.virtual_services.get("dns", {}).get("allow")
     if not isinstance(listed, list):
-        return
+        return  # without an allowlist, every name resolves
+
     lists = _allowed_domains(objects, vpc, new)
     if sum(len(each or ()) for each in lists) > _MAX_COMPARED:
-        return
+        return  # a warning is not worth delaying the admission of other objects
     reachable = _patterns(name for each in lists for name in each or ())
     resolvable = _patterns(listed)
+
+    # A Subnet's settings override those of its Vpc.
     dns = {**vpc.spec.virtual_services.get("dns", {}), **owner.spec.virtual_services.get("dns", {})}
     proxy = {**vpc.spec.virtual_services.get("proxy", {}), **owner.spec.virtual_services.get("proxy", {})}
+
+    # A gateway opens only addresses that DNS has answered, so a name must resolve to be reachable.
     if not dns.get("allowFromGateways"):
         names = _missing(reachable, resolvable)
         if names:
             cause = f"the DNS allowlist of {owner} lacks {names}, which a NATGateway allows"
             yield Refusal(cause, "to keep one list, set spec.virtualServices.dns.allowFromGateways: true")
+
     has_other_uses = not lists or None in lists or proxy.get("enabled") or dns.get("forward")
     if not has_other_uses:
         names = _missing(resolvable, reachable)

@@ -213,16 +213,23 @@ def _routes(
     vpc = Key("Vpc", new.spec.vpc)
     is_subnet = old is None and isinstance(new, Subnet)
     is_table = old is None and isinstance(new, RouteTable) and new.name != vpc.name
+
+    # A new object is not among `objects` yet.
     subnets = objects.count_referring(Subnet, vpc)
     if is_subnet:
         subnets += 1
     tables = objects.count_referring(RouteTable, vpc)
     if is_table:
         tables += 1
+
+    # Each table has a route to each Subnet. Only growth is refused, so that the objects of a Vpc that is over
+    # the limit can still be edited.
     if (is_subnet or is_table) and subnets * tables > ROUTES_PER_VPC:
         cause = f"{vpc} would have {subnets} Subnets in {tables} RouteTables"
         hint = "let Subnets share RouteTables"
         yield Refusal(f"{cause}: {subnets * tables} routes, allowed {ROUTES_PER_VPC}", hint)
+
+    # The same for the tables of TransitGateways. One that several attachments use counts once.
     attachments = {each.name: each.tables for each in objects.referring(TransitGatewayAttachment, vpc)}
     before = len(frozenset().union(*attachments.values()))
     if isinstance(new, TransitGatewayAttachment):

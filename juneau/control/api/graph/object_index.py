@@ -189,14 +189,17 @@ class Objects:
             self._owned.setdefault(owner.uid, {})[new.key] = None
         if isinstance(new, Service | NetworkInterface | NetworkPolicy | ClusterNetworkPolicy):
             self._inside.setdefault((type(new), new.namespace), {})[new.key] = None
-        if isinstance(new, Pod) and new.pinned_address:
-            self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None
-        if isinstance(new, Pod) and new.metadata.annotation(probe_ports.ANNOTATION):
-            self._probed.setdefault(new.namespace, {})[new.key] = None
-        if isinstance(new, Pod) and new.spec.node_name:
-            self._on_node.setdefault(new.spec.node_name, {})[new.key] = None
-        if isinstance(new, Pod) and new.component:
-            self._components.setdefault(new.component, {})[new.key] = None
+
+        if isinstance(new, Pod):
+            if new.pinned_address:
+                self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None
+            if new.metadata.annotation(probe_ports.ANNOTATION):
+                self._probed.setdefault(new.namespace, {})[new.key] = None
+            if new.spec.node_name:
+                self._on_node.setdefault(new.spec.node_name, {})[new.key] = None
+            if new.component:
+                self._components.setdefault(new.component, {})[new.key] = None
+
         if isinstance(new, VpcEndpoint):
             self._endpoints.setdefault(_asked_by(new), {})[new.key] = None
         for place, name in _names(new):
@@ -204,6 +207,8 @@ class Objects:
         if isinstance(new, DNSRecord):
             for source in new.pod_selectors:
                 self._selecting.setdefault(_needed_by(source), {})[new.key] = None
+
+        # Address ranges, for the checks of overlaps.
         if isinstance(new, Subnet):
             self._subnets.setdefault(_cidr(new), {})[new.key] = None
         if isinstance(new, TransitGatewayAttachment):

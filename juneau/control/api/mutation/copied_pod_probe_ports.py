@@ -60,6 +60,7 @@ def _originals(objects: Objects, copy: Pod, ports: set[int]) -> Iterator[tuple[i
         for field in _HANDLERS
         if getattr(container, field)
     ]
+
     for pod in objects.with_probe_ports(copy.namespace):
         if [each.name for each in pod.spec.volumes] != volumes:
             continue
@@ -67,13 +68,16 @@ def _originals(objects: Objects, copy: Pod, ports: set[int]) -> Iterator[tuple[i
         if any(getattr(theirs.get(name), field, None) != handler for name, field, handler in handlers):
             continue
         mapped = probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))
-        if ports <= mapped.keys():
-            similarity = 0
-            for name in theirs.keys() & containers.keys():
-                for field in _COMPARED:
-                    if getattr(theirs[name], field) == getattr(containers[name], field):
-                        similarity += 1
-            yield similarity, probe_ports.write({port: mapped[port] for port in sorted(ports)})
+        if not ports <= mapped.keys():
+            continue  # its annotation does not explain all ports of the copy
+
+        # A copy may have another image or command, so these fields only rank the candidates.
+        similarity = 0
+        for name in theirs.keys() & containers.keys():
+            for field in _COMPARED:
+                if getattr(theirs[name], field) == getattr(containers[name], field):
+                    similarity += 1
+        yield similarity, probe_ports.write({port: mapped[port] for port in sorted(ports)})
 
 
 def _containers(pod: Pod) -> dict[str, Container]:

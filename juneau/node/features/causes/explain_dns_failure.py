@@ -83,24 +83,33 @@ class NameResolver:
         endpoint = self._local.endpoint_of(names.encode(name), self._vpc)
         if endpoint is not None and not endpoint.accepted:
             return explain_service_failure.not_accepted(endpoint)
+
+        # The name may mean an existing Service, with one of the Pod's search domains.
         labels = (self._labels(full) for full in self._candidates(written))
         of_services = [each for each in labels if each]
         for *host, service_name, namespace in of_services:
             service = view.services.get((namespace, service_name))
             if service:
                 return self._of_service(service, ".".join(host))
+
+        # It may be in a private zone. The cluster's domain takes precedence over those.
         answer = self._answer(name)
         wire = names.encode(name)
         zone = self._local.private.zone_of(wire, self._vpc)
         if answer is not None and zone is not None and not self._local.zone.contains(wire):
             return self._of_zone(name, Key("DNSZone", zone.zone), answer)
+
+        # With a search domain, `example.com` looks like a Service too. So report a missing Service only for a
+        # name that cannot be an outside one.
+        is_local = answer is not None or "." not in written or name.endswith(".svc")
         for *host, service_name, namespace in of_services:
-            is_local = answer is not None or "." not in written or name.endswith(".svc")
-            if is_local and not host and (service_name == name.partition(".")[0]):
+            if is_local and not host and service_name == name.partition(".")[0]:
                 advice = "for a Service of another namespace, write NAME.NAMESPACE"
                 return Cause(f"there is no Service {namespace}/{service_name}", advice)
         if answer is not None:
             return Cause(f"{name} has no address", "check its spelling")
+
+        # Only an upstream server could know the name.
         denied = explain_domain_denial.of_name(view, view.subnets[self._pod.subnet], name, self._port)
         return denied or Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
 

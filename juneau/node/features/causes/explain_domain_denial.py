@@ -26,21 +26,27 @@ def of_name(view: ClusterView, subnet: Subnet, name: str, port: int) -> Cause | 
     own = (each for each in view.all(GatewayNames).values() if each.vpc == subnet.vpc)
     listed = {pattern for each in own for rule in each.rules for pattern in rule.patterns}
     if not settings.allows(names.encode(name), listed):
-        is_own = "allow" in subnet.settings.get("dns", {})
-        owner = Key("Subnet", subnet.name) if is_own else Key("Vpc", subnet.vpc)
+        if "allow" in subnet.settings.get("dns", {}):
+            owner = Key("Subnet", subnet.name)  # its list replaces that of the Vpc
+        else:
+            owner = Key("Vpc", subnet.vpc)
         text = f"{name} gets NXDOMAIN, because the DNS allowlist of {owner} does not have it"
-        field = (
-            "spec.allowedDomains of its NATGateway"
-            if settings.allow_from_gateways
-            else "spec.virtualServices.dns.allow"
-        )
-        return Cause(text, f"add it to {field}")
+        if settings.allow_from_gateways:
+            return Cause(text, "add it to spec.allowedDomains of its NATGateway")
+        return Cause(text, "add it to spec.virtualServices.dns.allow")
+
     table = view.route_tables.get(subnet.route_table)
-    routes = [each for each in (table.routes if table else ()) if each.via == "natGateway"]
+    if table is None:
+        return None
+
+    # The name's address is unknown, so any of the gateways may get the packet.
+    routes = [each for each in table.routes if each.via == "natGateway"]
     widest_first = sorted(routes, key=lambda route: route.dst.prefixlen)
     gateways = (view.all(GatewayNames).get(route.target) for route in widest_first)
     causes = [_not_listed(each, name, port) if each else None for each in gateways]
-    return causes[0] if causes and all(causes) else None
+    if not causes or not all(causes):
+        return None
+    return causes[0]  # the widest route is the likeliest
 
 
 def of_address(packet: TracedPacket, gateway: GatewayNames, name: str) -> Cause:

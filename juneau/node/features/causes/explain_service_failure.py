@@ -116,20 +116,29 @@ def _become_provider(view: ClusterView, wanted: Service, caller: Vpc) -> str:
     expose beyond that one connection.
     """
     owned = {name: each for name, each in view.services.items() if each.vpc == wanted.vpc}
+
+    # Every shared Service opens. The wanted one counts too, unless only the caller may use it.
     opened = {
         name
         for name, each in owned.items()
         if each.shared and (each != wanted or each.allowed_consumers != {caller.name})
     }
+
+    # So does each Service for which another Vpc already has a VpcEndpoint.
     for vpc, endpoints in view.endpoints_by_vpc.items():
         for endpoint in endpoints.values():
             if vpc == wanted.vpc or endpoint.service not in owned:
                 continue
             if vpc != caller.name or owned[endpoint.service] != wanted:
                 opened.add(endpoint.service)
+
+    if not opened:
+        return policy.provider_advice(wanted.vpc, "")
     names = ["/".join(name) for name in sorted(opened)]
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    return policy.provider_advice(wanted.vpc, f"Service {', '.join(names[:_NAMED])}{more}" if names else "")
+    exposed = f"Service {', '.join(names[:_NAMED])}"
+    if len(names) > _NAMED:
+        exposed += f" and {len(names) - _NAMED} more"
+    return policy.provider_advice(wanted.vpc, exposed)
 
 
 def not_accepted(endpoint: VpcEndpoint) -> Cause:

@@ -42,6 +42,9 @@ async def run(process: ProcessHandle, settings: PlaneSettings, domain: str) -> s
     dns = next((s for s in ports if (s.service_id, s.addr.proto) == (ServiceId.DNS, Protocol.UDP)), None)
     if dns is None or process.fd_channel is None:
         return ""
+
+    # The query enters through the process's TAP, like a Pod's. The client has no interface, so a socket pair
+    # takes the place of its return path.
     client = Nic(_IFINDEX, "self-test", dns.tenant, _CLIENT, Mac(bytes(6)))
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
     try:
@@ -56,11 +59,14 @@ async def run(process: ProcessHandle, settings: PlaneSettings, domain: str) -> s
             send_fds(process.fd_channel, ("no path", _IFINDEX))
     except OSError as error:
         return f"DNS does not answer: {str(error) or f'no reply within {TIMEOUT_S:g} s'}"
+
     if settings.offload:
         frame = frame[vnet.HEADER_BYTES :]
+    # Padded, so that a short frame counts as a wrong answer.
     ident, flags, answers = _ANSWER.unpack_from(frame.ljust(_ANSWER.size))
-    if (ident, flags & 0x0F) != (_ID, Rcode.NOERROR) or not answers:
-        return f"DNS does not resolve dns-version.{domain}: response code {flags & 0x0F}"
+    rcode = flags & 0x0F
+    if ident != _ID or rcode != Rcode.NOERROR or not answers:
+        return f"DNS does not resolve dns-version.{domain}: response code {rcode}"
     return ""
 
 

@@ -62,6 +62,7 @@ def collect(library: Any, quota: Quota) -> list[Row]:
     families: list[list[Row]] = []
     problems: list[str] = []
     try:
+        # The library registers these by itself. They are not the package's metrics.
         defaults = library.GC_COLLECTOR, library.PLATFORM_COLLECTOR, library.PROCESS_COLLECTOR
         of_library = {metric.name for each in defaults for metric in each.collect()}
         for metric in library.REGISTRY.collect():
@@ -69,22 +70,26 @@ def collect(library: Any, quota: Quota) -> list[Row]:
                 families += _families(metric)
     except BaseException as error:  # noqa: BLE001 - of the package's code
         problems.append(f"a collector has raised {error!r}")
+
     rows: list[Row] = []
-    series, size = quota
+    series_left, bytes_left = quota
     for family in sorted(families, key=len):
+        # The first row describes the family, and each other one is a series.
         name = family[0][1]
-        if len(family) - 1 > series:
-            problems.append(f"{name}: its {len(family) - 1} series exceed the quota of {quota.series} in all")
+        series = len(family) - 1
+        if series > series_left:
+            problems.append(f"{name}: its {series} series exceed the quota of {quota.series} in all")
             continue
+
         sizes = [len(json.dumps(row)) + len(", ") for row in family]
         if max(sizes) > _ROW_BYTES:
             problems.append(f"{name}: a sample has {max(sizes)} bytes, allowed {_ROW_BYTES}")
-        elif sum(sizes) > size:
+        elif sum(sizes) > bytes_left:
             problems.append(f"{name}: its {sum(sizes)} bytes exceed the quota of {quota.bytes} in all")
         else:
             rows += family
-            series -= len(family) - 1
-            size -= sum(sizes)
+            series_left -= series
+            bytes_left -= sum(sizes)
     return rows + [("problem", text[:300]) for text in problems[:_MOST_PROBLEMS]]
 
 
