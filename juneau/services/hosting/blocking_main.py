@@ -225,7 +225,7 @@ _REPLACED: Replacements = {
 }
 
 
-def find(place: str) -> tuple[object, str] | None:
+def _find(place: str) -> tuple[object, str] | None:
     """Return the module or class that has the attribute at `place` (`MODULE:NAME` or `MODULE:CLASS.NAME`),
     and the attribute's name. Return None if it does not exist or the module was not imported yet.
     """
@@ -244,7 +244,7 @@ def find(place: str) -> tuple[object, str] | None:
 def _replaced(replacements: Replacements) -> Iterator[None]:
     with ExitStack() as undo:
         for place, new in replacements.items():
-            found = find(place)
+            found = _find(place)
             if found is not None:
                 patch = AttributePatch(*found, partial(_only_for_programs, new=new))
                 patch.apply()

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import wraps
+import sys
+from collections.abc import Callable, Iterator
+from functools import cache, partial, wraps
+from types import ModuleType
 from typing import Final
 
+from juneau.base.import_patches import ImportPatches, Patch
 from juneau.services.framework import USE_DAEMONSET, CannotRun
 from juneau.services.hosting.apps import GRPC
-from juneau.services.hosting.blocking_main import find
 from juneau.sockets import scoped_socket
 from juneau.sockets.scope import current
 
+_ZEROMQ: Final = f"ZeroMQ has its sockets in C, where a service cannot listen ({USE_DAEMONSET})"
 _BINDS: Final = {
-    "grpc.aio._server:Server.add_insecure_port": GRPC,
-    "grpc.aio._server:Server.add_secure_port": GRPC,
-    "grpc._server:_Server.add_insecure_port": GRPC,
-    "grpc._server:_Server.add_secure_port": GRPC,
-    "zmq.sugar.socket:Socket.bind": (
-        f"ZeroMQ has its sockets in C, where a service cannot listen ({USE_DAEMONSET})"
-    ),
+    "grpc.aio._server": ("Server", ("add_insecure_port", "add_secure_port"), GRPC),
+    "grpc._server": ("_Server", ("add_insecure_port", "add_secure_port"), GRPC),
+    "zmq.sugar.socket": ("Socket", ("bind",), _ZEROMQ),
 }
+"""By module: a class, its methods that listen, and why they are refused."""
 
 
 def refuse() -> None:
@@ -31,14 +31,21 @@ def refuse() -> None:
     """
     scoped_socket.renew()
 
-    for place, why in _BINDS.items():
-        found = find(place)
-        if found is None:
-            continue
-        owner, name = found
-        real = getattr(owner, name)
-        if not hasattr(real, "refuses_services"):
-            setattr(owner, name, _guarded(real, why))
+    # A library that a running service imports later stays as it is until the next start: the service may
+    # use it for a socket that is not meant for Pods.
+    for name in _BINDS.keys() & sys.modules.keys():
+        _patch_library(name)
+
+
+@cache
+def _patch_library(name: str) -> None:
+    ImportPatches({name: _patches_of}).apply_permanently()
+
+
+def _patches_of(module: ModuleType) -> Iterator[Patch]:
+    owner, methods, why = _BINDS[module.__name__]
+    for method in methods:
+        yield getattr(module, owner), method, partial(_guarded, why=why)
 
 
 def _guarded(real: Callable[..., object], why: str) -> Callable[..., object]:
@@ -49,5 +56,4 @@ def _guarded(real: Callable[..., object], why: str) -> Callable[..., object]:
             raise CannotRun(why)
         return real(self, *args, **kwargs)
 
-    bind.refuses_services = True  # type: ignore[attr-defined]
     return bind
