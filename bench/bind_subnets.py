@@ -1,8 +1,8 @@
 """Measure a node with COUNT Subnets: `python -m bench.bind_subnets COUNT`.
 
 Prints, as JSON, how many seconds it takes to bind three listeners in every Subnet, and how many milliseconds
-one more Subnet with a Pod then takes to be added and removed. The process has a packet plane of its own and
-no lab, because reading manifests is not part of the measurement.
+one more Subnet with a Pod then takes to be added and removed. As on a cluster, the service runs in a
+worker. There is no lab, because reading manifests is not part of the measurement.
 """
 
 from __future__ import annotations
@@ -15,20 +15,23 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Network
+from pathlib import Path
 from socket import if_nametoindex
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import uvloop
 
 from bench.netns import HOST, VethEnd, add_veth, ip
-from bench.service import Bench
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import MAX_VNI, TenantId
 from juneau.node.node import Node
+from juneau.node.workers.settings import WorkerSettings
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
+from juneau.services.load import ServiceReference, packages
 
 BINDINGS: Final = 3
 PER_VPC: Final = 10
@@ -48,15 +51,23 @@ def view_of(count: int) -> ClusterView:
     return view
 
 
-async def measure(plane: PacketPlane, view: ClusterView, ifname: str) -> dict[str, float]:
+async def measure(plane: PacketPlane, view: ClusterView, ifname: str, folder: Path) -> dict[str, float]:
     """Raises RuntimeError if a binding is missing."""
-    node = Node(plane, [Bench()])
+    node = Node(plane, [])
     try:
+        service = packages([ServiceReference("bench.service:Bench")], installed=False)
+        await node.workers.start(service, WorkerSettings(folder))
+        await node.sync(ClusterView(), [])
+        await node.workers.wait_serving()  # the start of its process is not measured
+
         start = time.perf_counter()
         await node.sync(view, [])
+        while not node.workers.is_idle:  # noqa: ASYNC110 (there is no event for it)
+            await asyncio.sleep(0.001)
         seconds = time.perf_counter() - start
-        status = node.host.status()
-        if errors := [row.error for row in status if row.error]:
+
+        status = await node.workers.status()
+        if errors := [row["error"] for row in status if row["error"]]:
             raise RuntimeError(f"{len(errors)} bindings failed: {errors[0]}")
         if len(status) != BINDINGS * len(view.subnets):
             raise RuntimeError(f"{len(status)} bindings in {len(view.subnets)} Subnets")
@@ -76,9 +87,11 @@ async def change(node: Node, ifname: str) -> float:
     await node.put(subnet)
     await node.put(pod)
     await node.attach(nic)
+    await node.workers.wait_applied(tenant.vpc_id)
     await node.detach(nic.ifindex)
     await node.remove(pod)
     await node.remove(subnet)
+    await node.workers.wait_applied(tenant.vpc_id)
     return time.perf_counter() - start
 
 
@@ -95,10 +108,14 @@ def main() -> None:
     view = view_of(int(sys.argv[1]))
     name = f"jreg{secrets.token_hex(3)}"
     settings = PlaneSettings(tap_name=name, pin_path=f"/sys/fs/bpf/{name}")
-    plane = PacketPlane.open(settings)
+    plane = PacketPlane.open_without_tap(settings)
     try:
-        with veth(f"{name}v"), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            print(json.dumps(runner.run(measure(plane, view, f"{name}v"))))
+        with (
+            veth(f"{name}v"),
+            TemporaryDirectory() as folder,
+            asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+        ):
+            print(json.dumps(runner.run(measure(plane, view, f"{name}v", Path(folder)))))
     finally:
         cleanup(settings)
 
