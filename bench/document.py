@@ -81,10 +81,10 @@ SUBJECTS: Final = {
         Line("pods", "Pod to Pod, two nodes", VXLAN, of=TWO_NODES),
     ),
     "Latency beside a busy tenant": (
-        Line("small-alone", "p99 of a tenant alone"),
-        Line("small-beside-up", "p99 beside another tenant's upload", ""),
-        Line("small-beside-down", "p99 beside another tenant's download", ""),
-        Line("dns-beside-flood", "p99 beside another tenant's DNS flood", ""),
+        Line("small-alone", "TCP requests of a tenant alone, p99"),
+        Line("small-beside-up", "the same beside another tenant's upload", ""),
+        Line("small-beside-down", "the same beside another tenant's download", ""),
+        Line("dns-beside-flood", "cached DNS queries beside another tenant's DNS flood, p99", ""),
         Line("dns-beside-flood", "the same, kernel cache off", "", of=NO_KERNEL_CACHE),
     ),
 }
