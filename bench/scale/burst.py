@@ -1,6 +1,6 @@
-"""Bursts of Pods on a real control plane with a scheduler, for this checkout's controller and that of 0.5.0.
+"""Bursts of Pods on a real control plane with a scheduler.
 
-The controllers run one after the other, as `juneau controller`, behind a proxy that adds latency. This
+Each burst has a new `juneau controller`, which runs behind a proxy that adds latency. This
 process creates and deletes the Pods, and does what kubelets and node daemons would do. No webhook runs.
 """
 
@@ -16,7 +16,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from bench.model import ROOT
 from bench.scale import api_server, cluster_objects, controller_process, latency, realistic_pods
 from bench.scale.controller_process import Controller
 from e2e.control_plane import ControlPlane
@@ -28,8 +27,6 @@ from juneau.control.store.api_requests import MERGE, Connection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 
-EARLIER: Final = "0.5.0"
-CURRENT: Final = "juneau"
 _LATENCY_S: Final = 0.02
 _NODES: Final = 20
 _SINGLE_STARTS: Final = 15
@@ -40,7 +37,6 @@ _UNTHROTTLED: Final = ("--kube-api-qps=1000", "--kube-api-burst=1000")
 
 
 class Burst(NamedTuple):
-    peer: str
     pods: int
     is_crowded: bool = False
     """Whether the Subnet has addresses for only about half of the Pods, and a DNSRecord selects them all."""
@@ -50,7 +46,7 @@ class Burst(NamedTuple):
     """Whether the controller runs under a profiler, which counts its function calls but slows it."""
 
     def __str__(self) -> str:
-        parts = [self.peer, f"{self.pods:,} Pods"]
+        parts = [f"{self.pods:,} Pods"]
         if self.is_crowded:
             parts.append("full Subnet")
         if self.counts_calls:
@@ -62,7 +58,6 @@ async def measure(binaries: Path, bursts: Sequence[Burst]) -> AsyncIterator[tupl
     """Yield each burst with its figures, in seconds, bytes and counts for one Pod."""
     with api_server.started(binaries, Objects()) as plane:
         _start_kubernetes(plane)
-        sources = {CURRENT: ROOT, EARLIER: controller_process.earlier_release(plane.folder / "earlier")}
         connection = ClusterConnection(plane.admin)
         async with connection, latency.proxy(plane.port, _LATENCY_S) as port:
             for number in range(_NODES):
@@ -73,7 +68,7 @@ async def measure(binaries: Path, bursts: Sequence[Burst]) -> AsyncIterator[tupl
                     "POST", "/api/v1/namespaces", {"metadata": {"name": f"{name}-lease"}}
                 )
                 running = controller_process.started(
-                    plane, sources[burst.peer], port, f"{name}-lease", counts_calls=burst.counts_calls
+                    plane, port, f"{name}-lease", counts_calls=burst.counts_calls
                 )
                 async with (
                     asyncio.timeout(_TIMEOUT_S),

@@ -9,16 +9,16 @@ from typing import Final, TypeAlias
 
 from bench.model import ROOT
 from bench.report import markdown
-from bench.scale.burst import CURRENT, EARLIER, Burst
+from bench.scale.burst import Burst
 from bench.scale.report import Curve, number
 
 RESULTS: Final = ROOT / "bench/results/burst.json"
 PODS: Final = 200
-COMPARED: Final = (Burst(EARLIER, PODS, with_details=True), Burst(CURRENT, PODS, with_details=True))
-COUNTED: Final = tuple(each._replace(counts_calls=True) for each in COMPARED)
-CROWDED: Final = (Burst(EARLIER, PODS, is_crowded=True), Burst(CURRENT, PODS, is_crowded=True))
-LARGE: Final = (Burst(CURRENT, 10 * PODS), Burst(CURRENT, 10 * PODS, is_crowded=True))
-GROUPS: Final = {"compared": COMPARED, "counted": COUNTED, "crowded": CROWDED, "large": LARGE}
+DETAILED: Final = Burst(PODS, with_details=True)
+COUNTED: Final = DETAILED._replace(counts_calls=True)
+CROWDED: Final = Burst(PODS, is_crowded=True)
+LARGE: Final = (Burst(10 * PODS), Burst(10 * PODS, is_crowded=True))
+GROUPS: Final = {"compared": (DETAILED,), "counted": (COUNTED,), "crowded": (CROWDED,), "large": LARGE}
 
 Results: TypeAlias = dict[str, dict[str, float]]
 """The figures of each burst, by its name."""
@@ -52,23 +52,22 @@ def read() -> Results:
 
 def with_tables(text: str, results: Results) -> str:
     """Return the text of the document with the tables of these results."""
-    for marker, (head, *rows) in (("burst", _compared(results)), ("growth", _growth(results))):
+    for marker, (head, *rows) in (("burst", _details(results)), ("growth", _growth(results))):
         text = re.sub(rf"(?<=<!-- {marker} -->\n)(\|.*\n)*", markdown(head, rows) + "\n", text)
     return text
 
 
-def _compared(results: Results) -> Iterator[Sequence[str]]:
-    yield "the controller", EARLIER, "now", "ratio"
-    for rows, bursts in ((_START + _DETAILS, COMPARED), (_CALLS, COUNTED)):
-        if not all(str(each) in results for each in bursts):
+def _details(results: Results) -> Iterator[Sequence[str]]:
+    yield "the controller", str(DETAILED)
+    for rows, burst in ((_DETAILS, DETAILED), (_CALLS, COUNTED)):
+        if str(burst) not in results:
             continue
         for row in rows:
-            earlier, current = (row.value(results[str(burst)]) for burst in bursts)
-            yield str(row), number(earlier), number(current), f"{current / earlier:.2f}"
+            yield str(row), number(row.value(results[str(burst)]))
 
 
 def _growth(results: Results) -> Iterator[Sequence[str]]:
-    bursts = [each for each in (COMPARED[1], LARGE[0], *CROWDED, LARGE[1]) if str(each) in results]
+    bursts = [each for each in (DETAILED, LARGE[0], CROWDED, LARGE[1]) if str(each) in results]
     yield "the controller", *map(str, bursts)
     for row in _START:
         yield str(row), *(number(row.value(results[str(burst)])) for burst in bursts)

@@ -1,6 +1,6 @@
 """Print how many bytes the five objects of a Pod take in the caches of the controller and of the webhook.
 
-Run it as a script, with a kubeconfig, and with the version of juneau to measure in PYTHONPATH.
+Run it as a script, with a kubeconfig and one of these two roles.
 """
 
 from __future__ import annotations
@@ -10,13 +10,12 @@ import gc
 import json
 import sys
 import tracemalloc
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.store import cached_objects
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 
@@ -27,16 +26,12 @@ _KINDS: Final[tuple[type[res.Resource], ...]] = (
     res.AllocationClaim,
     res.AllocationLease,
 )
-_TRIMMING: Final = "juneau.control.store.cached_objects"
-"""A module that release 0.5.0 lacks."""
 
 
 async def _bytes_per_pod(kubeconfig: Path, role: str) -> float:
     """Count the objects with their indexes, and with the parts that they share."""
-    options: dict[str, Any] = {"lean": True}
-    if find_spec(_TRIMMING):
-        options["trim_pod"] = getattr(import_module(_TRIMMING), f"for_{role}")
-    async with ApiStore(ClusterConnection(kubeconfig), **options) as store:
+    trim_pod = cached_objects.for_controller if role == "controller" else cached_objects.for_webhook
+    async with ApiStore(ClusterConnection(kubeconfig), lean=True, trim_pod=trim_pod) as store:
         await store.list(res.Subnet)  # the connection must not count
         tracemalloc.start()
         objects = Objects()

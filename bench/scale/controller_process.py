@@ -1,4 +1,4 @@
-"""`juneau controller` of this checkout or of an earlier release, and its counters as seen from outside."""
+"""`juneau controller` in a process of its own, and its counters as seen from outside."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import time
-import tomllib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -24,47 +23,20 @@ from e2e.control_plane import ControlPlane, free_port
 
 GROUP: Final = "system:serviceaccounts:juneau-system"
 """The API server writes the requests of this group into its audit log."""
-_EARLIER: Final = "28287f016bc72da72f258ec8e840fc095d5c9e10"
-"""The commit of release 0.5.0."""
 _QUIET_S: Final = 1.3
 """The controller delays some writes by up to a second."""
-
-
-def earlier_release(folder: Path) -> Path:
-    """Extract the source of release 0.5.0 into a new folder, and return that."""
-    archive = subprocess.run(
-        ["git", "archive", _EARLIER, "juneau", "pyproject.toml"], cwd=ROOT, capture_output=True, check=False
-    )
-    if archive.returncode:
-        raise BenchError("this clone lacks release 0.5.0 (try: git fetch --unshallow)")
-    folder.mkdir()
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
-    _declare_services(folder)
-    return folder
-
-
-def _declare_services(source: Path) -> None:
-    """Give a source tree its own entry points. Those of the installed version may name newer modules."""
-    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-    metadata = source / f"{project['name'].replace('-', '_')}-0.dist-info"
-    metadata.mkdir()
-    (metadata / "METADATA").write_text(f"Name: {project['name']}\nVersion: 0\n")
-    lines = [f"{name} = {target}" for name, target in project["entry-points"]["juneau.services"].items()]
-    (metadata / "entry_points.txt").write_text("\n".join(["[juneau.services]", *lines]))
 
 
 class Controller:
     def __init__(
         self,
         plane: ControlPlane,
-        source: Path,
         process: asyncio.subprocess.Process,
         port: int,
         *,
         counts_calls: bool,
     ) -> None:
         self._plane = plane
-        self._source = source
         self._process = process
         self._proc = Path(f"/proc/{process.pid}")
         self._counts_calls = counts_calls
@@ -98,9 +70,9 @@ class Controller:
         }
 
     async def cached_bytes(self, role: str) -> float:
-        """Return the memory that a Pod's objects take in this version's "controller" or "webhook"."""
+        """Return the memory that a Pod's objects take in the "controller" or "webhook"."""
         script = Path(__file__).with_name("cached_bytes.py")
-        process = await _python(self._source, "-P", str(script), str(self._plane.admin), role)
+        process = await _python("-P", str(script), str(self._plane.admin), role)
         output, _ = await process.communicate()
         if process.returncode:
             raise BenchError(f"{script.name} has failed (see its error above)")
@@ -139,15 +111,15 @@ class Controller:
 
 @asynccontextmanager
 async def started(
-    plane: ControlPlane, source: Path, api_port: int, namespace: str, *, counts_calls: bool
+    plane: ControlPlane, api_port: int, namespace: str, *, counts_calls: bool
 ) -> AsyncIterator[Controller]:
-    """Run the controller of a source tree. `namespace` is for its Lease, and must not have one yet."""
+    """Run the controller. `namespace` is for its Lease, and must not have one yet."""
     kubeconfig = plane.kubeconfig("controller", organization=GROUP, port=api_port)
     port = free_port()
     options = [f"--kubeconfig={kubeconfig}", f"--namespace={namespace}", f"--health-port={port}"]
     plane.audit_log.touch()
     program = ["-P", str(Path(__file__).with_name("counted_calls.py"))] if counts_calls else ["-m", "juneau"]
-    process = await _python(source, *program, "controller", "--log-level=warning", *options)
+    process = await _python(*program, "controller", "--log-level=warning", *options)
 
     async def watch() -> None:
         await process.wait()
@@ -156,7 +128,7 @@ async def started(
     try:
         async with asyncio.TaskGroup() as group:
             watching = group.create_task(watch())
-            yield Controller(plane, source, process, port, counts_calls=counts_calls)
+            yield Controller(plane, process, port, counts_calls=counts_calls)
             watching.cancel()
     finally:
         if process.returncode is None:
@@ -164,7 +136,7 @@ async def started(
         await process.wait()
 
 
-async def _python(source: Path, *arguments: str) -> asyncio.subprocess.Process:
+async def _python(*arguments: str) -> asyncio.subprocess.Process:
     command = ["setpriv", "--pdeathsig", "KILL", sys.executable, *arguments]
-    environment = os.environ | {"PYTHONPATH": str(source)}
-    return await asyncio.create_subprocess_exec(*command, cwd=source, env=environment, stdout=subprocess.PIPE)
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    return await asyncio.create_subprocess_exec(*command, cwd=ROOT, env=environment, stdout=subprocess.PIPE)
