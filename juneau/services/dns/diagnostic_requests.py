@@ -69,6 +69,7 @@ class Inspector:
         message = _message(qname, qtype)
         events = Counter[str]()
         outcome = self._resolver.resolve(message, tenant, client, events, tcp=True)
+        wire: bytes | None
         if callable(outcome):
             wire = await outcome()  # the answer needs an upstream server
         else:
