@@ -6,9 +6,16 @@ alone: one connection of a Vpc with a limit of 20 Mbit/s, on a link of 100. The 
 share of the limit, and should be 0.8 to 1.05.
 
 neighbour: 32 connections of a Vpc with a limit of 5 Mbit/s, and one of an unlimited Vpc, on a link of 20. The
-figure is the goodput of the latter as a share of the remaining 15, and should be at least 0.8.
+figure is the goodput of the latter as a share of the remaining 15, and should be at least 0.8. Beside
+BBR downloads it should be at least 0.6: they send much more than passes, and that has crossed the link.
 
 unlimited: the same without the limit, for comparison.
+
+low: as alone, with a limit of 5 Mbit/s.
+
+requests: 8 connections use up a Vpc's limit of 20 Mbit/s, while it makes 50 short requests a second. Each has
+a new connection, and 200 bytes each way. The figure is the share of them that take over a second, and should
+be at most 0.01.
 
 The neighbour has had the link alone for a second, which does not count. The other Vpc's slow start and
 first burst do. Four cases run at once, each with a Vpc and a link of its own.
@@ -20,12 +27,14 @@ import argparse
 import asyncio
 import multiprocessing
 import os
+import random
 import selectors
 import socket
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing, suppress
 from functools import partial
 from io import FileIO
 from itertools import product
@@ -50,6 +59,8 @@ _QUEUE_S: Final = 0.05
 _HEAD_START_S: Final = 1.0
 _BLOCK: Final = bytes(65_536)
 _NEIGHBOUR: Final = "neighbour"
+_MESSAGE: Final = bytes(200)
+_SLOW_REQUEST_S: Final = 1.0
 
 
 class Scenario(NamedTuple):
@@ -59,12 +70,16 @@ class Scenario(NamedTuple):
     has_neighbour: bool
     due_mbit_s: int
     """What the measured connection could get at best."""
+    requests_per_s: int = 0
+    """If not 0, short requests are measured instead of a connection."""
 
 
 SCENARIOS: Final = {
     "alone": Scenario(100, 20, connections=1, has_neighbour=False, due_mbit_s=20),
     "neighbour": Scenario(20, 5, connections=32, has_neighbour=True, due_mbit_s=15),
     "unlimited": Scenario(20, 0, connections=32, has_neighbour=True, due_mbit_s=15),
+    "low": Scenario(100, 5, connections=1, has_neighbour=False, due_mbit_s=5),
+    "requests": Scenario(100, 20, connections=8, has_neighbour=False, due_mbit_s=20, requests_per_s=50),
 }
 
 
@@ -144,6 +159,32 @@ async def _transfer(
     return received_bytes * 8e-6 / seconds
 
 
+async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
+        writer.write(await reader.read(len(_MESSAGE)))
+
+
+async def _is_request_slow(server: tuple[str, int], delay_s: float) -> bool:
+    await asyncio.sleep(delay_s)
+    try:
+        async with asyncio.timeout(_SLOW_REQUEST_S):
+            reader, writer = await asyncio.open_connection(*server)
+            with closing(writer):
+                writer.write(_MESSAGE)
+                await reader.readexactly(len(_MESSAGE))
+    except TimeoutError:
+        return True
+    return False
+
+
+async def _share_of_slow_requests(listener: socket.socket, per_s: int, seconds: float) -> float:
+    """Send requests from the current network namespace, at random times within `seconds`."""
+    delays_s = [random.uniform(0, seconds) for _ in range(round(per_s * seconds))]
+    with closing(await asyncio.start_server(_answer, sock=listener)):
+        are_slow = await asyncio.gather(*(_is_request_slow(listener.getsockname(), s) for s in delays_s))
+    return sum(are_slow) / len(are_slow)
+
+
 async def _share(up: LabSettings, scenario: Scenario, seconds: float, number: int, case: Case) -> float:
     clients = [find_pod(up, case.tenant).netns] * scenario.connections
     if scenario.has_neighbour:
@@ -164,7 +205,14 @@ async def _share(up: LabSettings, scenario: Scenario, seconds: float, number: in
         link = EmulatedLink(partial(os.write, target), impairment)
         asyncio.get_running_loop().add_reader(source, _pass_on, FileIO(source, closefd=False).read, link)
 
-    *competing, measured = [await _connect(netns, listener, case) for netns in clients]
+    connections = [await _connect(netns, listener, case) for netns in clients]
+    if scenario.requests_per_s:
+        transfers = asyncio.gather(*(_transfer(*ends, seconds) for ends in connections))
+        slow_share = await _share_of_slow_requests(listener, scenario.requests_per_s, seconds)
+        await transfers
+        return slow_share
+
+    *competing, measured = connections
     head_start_s = _HEAD_START_S if competing else 0
     goodput = asyncio.create_task(_transfer(*measured, seconds, head_start_s))
     await asyncio.sleep(head_start_s)
@@ -200,7 +248,7 @@ def measure(
 
     for case, values in shares.items():
         figures = median(values), min(values), max(values)
-        yield [f"{case.congestion}, {case.direction}, {case.rtt_ms} ms", *(f"{x:.2f}" for x in figures)]
+        yield [f"{case.congestion}, {case.direction}, {case.rtt_ms} ms", *(f"{x:.3f}" for x in figures)]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

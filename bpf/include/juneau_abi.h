@@ -784,7 +784,7 @@ struct bandwidth_bucket {
 	__u64 bytes;
 	__u64 drops; /* only for a VPC: packets above its own limit */
 	__u64 pod_drops; /* and above those of its Pods */
-	__s64 unpaid_bytes; /* of TCP packets that were dropped after they had crossed the link; negative: a credit */
+	__s64 unpaid_bytes; /* unused; pinned maps of 0.7.0 have it */
 };
 
 /* flow_log_mode_map: the VPCs that have a flow log. The key is the vpc_id, the value a __u32. */

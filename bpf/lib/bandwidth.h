@@ -14,7 +14,8 @@
 
 #define NO_POD 0 /* in place of an ifindex */
 #define TCP_DATA_OFFSET_AT 12
-#define MAX_UNPAID_BYTES 262144
+#define MAX_SMALL_PACKET 512 /* bytes of a frame: enough for a SYN, an ACK or a query */
+#define BURSTS_FOR_SMALL_PACKETS 2
 #define BURSTS_FOR_LATER_FRAGMENTS 3 /* a burst has room for at least one datagram */
 
 static __always_inline __u8 byte_at(struct __sk_buff *skb, __u32 offset)
@@ -48,7 +49,7 @@ static __always_inline __u64 bytes_after_segmentation(struct __sk_buff *skb)
 	return skb->len + (__u64)((skb->len - headers - 1) / segment) * headers;
 }
 
-/* The packet's size does not matter: it may overdraw the bucket. Otherwise small packets would starve large ones. */
+/* Any packet may overdraw a bucket that is not empty, so that no GSO packet is too large. */
 static __always_inline int is_bucket_empty(const struct bandwidth_bucket *bucket, __u64 now, __u32 bursts)
 {
 	return bucket->bits_per_s && bucket->full_at_ns > now + bursts * bucket->burst_ns;
@@ -69,13 +70,20 @@ static __always_inline int check_buckets(const struct bandwidth_bucket *vpc, con
 static __always_inline int check_datagram(struct __sk_buff *skb, __u32 vpc_id, const struct bandwidth_bucket *vpc,
 					  const struct bandwidth_bucket *pod, __u64 now)
 {
-	struct fragment_value verdict = {.src_port = check_buckets(vpc, pod, now, 1)}, *of_first;
+	struct fragment_value verdict = {}, *of_first;
 	struct iphdr *ip = ip_of(skb);
 	struct fragment_key key;
 
-	if (!ip || !(ip->frag_off & bpf_htons(IP_FRAGMENT_OFFSET | IP_MORE_FRAGMENTS)))
-		return verdict.src_port;
+	if (!ip || !(ip->frag_off & bpf_htons(IP_FRAGMENT_OFFSET | IP_MORE_FRAGMENTS))) {
+		/* A bulk transfer keeps the bucket empty, and a lost SYN or query costs its sender a second or more. So small
+		 * packets may borrow a second burst. They are charged too, so the rate holds.
+		 */
+		if (skb->len <= MAX_SMALL_PACKET)
+			return check_buckets(vpc, pod, now, BURSTS_FOR_SMALL_PACKETS);
+		return check_buckets(vpc, pod, now, 1);
+	}
 
+	verdict.src_port = check_buckets(vpc, pod, now, 1);
 	key = (struct fragment_key){OF_POLICER | vpc_id, ip->saddr, ip->daddr, ip->id, ip->protocol};
 	if (!is_later_fragment(ip)) {
 		fragment_map.update(&key, &verdict);
@@ -101,34 +109,6 @@ static __always_inline void take_tokens(struct bandwidth_bucket *bucket, __u64 b
 	__sync_fetch_and_add(&bucket->bytes, bytes);
 }
 
-/* A dropped ingress packet has used the link too, and many TCP connections together can lose half of what they send.
- * So later packets pay for it, and the senders slow down further. Other protocols may not, and would only lose more.
- */
-static __always_inline void note_ingress_drop(struct __sk_buff *skb, struct bandwidth_bucket *vpc)
-{
-	if (vpc->unpaid_bytes < MAX_UNPAID_BYTES && carries_tcp(skb))
-		__sync_fetch_and_add(&vpc->unpaid_bytes, skb->len);
-}
-
-/* Return what a packet of `bytes` pays for dropped ones. Half its size is forgiven, because a single BBR connection loses
- * that much. It pays at most its own size, so that half of the rate always passes.
- */
-static __always_inline __u64 take_unpaid_bytes(struct bandwidth_bucket *vpc, __s64 bytes)
-{
-	__s64 forgiven = bytes >> 1;
-	__s64 paid = vpc->unpaid_bytes - forgiven;
-
-	/* Drops come in bursts, so what is forgiven between them is saved up, to a limit. */
-	if (paid < -MAX_UNPAID_BYTES)
-		return 0;
-	if (paid < 0)
-		paid = 0;
-	if (paid > bytes)
-		paid = bytes;
-	__sync_fetch_and_add(&vpc->unpaid_bytes, -(forgiven + paid));
-	return paid;
-}
-
 /* Charge a packet to a VPC, and to its Pod at `ifindex`. Returns 0, or the drop reason. */
 GLOBAL int charge_bandwidth(struct __sk_buff *skb, __u32 vpc_id, __u32 ifindex, __u32 direction)
 {
@@ -152,13 +132,11 @@ GLOBAL int charge_bandwidth(struct __sk_buff *skb, __u32 vpc_id, __u32 ifindex, 
 	}
 	if (problem) {
 		__sync_fetch_and_add(&vpc->drops, packets_in(skb));
-		if (direction == LINK_INGRESS)
-			note_ingress_drop(skb, vpc);
 		return DROP_VPC_BANDWIDTH;
 	}
 
 	bytes = bytes_after_segmentation(skb);
-	take_tokens(vpc, bytes + take_unpaid_bytes(vpc, bytes), now);
+	take_tokens(vpc, bytes, now);
 	if (pod)
 		take_tokens(pod, bytes, now);
 	return 0;

@@ -175,8 +175,8 @@ class Scene:
         frame = frame_to(self.pods[pod], *arguments, **options)
         return self.here.do(lambda: send(self.here.world, self.pods[pod], frame))
 
-    def to_far(self, pod="client"):
-        return self.run(pod, self.pods["far"], UDP, transport(UDP, 40_000, PORT).ljust(REQUEST - 34))
+    def to_far(self, pod="client", size=REQUEST):
+        return self.run(pod, self.pods["far"], UDP, transport(UDP, 40_000, PORT).ljust(size - 34))
 
     def metrics(self):
         families = self.here.world.features.registry.metrics.collectors["bandwidth"]()
@@ -295,22 +295,46 @@ def test_a_gso_packet_passes_the_lowest_limit_and_counts_as_its_segments(scene, 
     assert scene.charged() == {("one here", "egress"): total, ("one there", "ingress"): total}
 
 
-@pytest.mark.parametrize(
-    ("proto", "drops", "charged_frames"), [(TCP, 1, [1.5, 1, 1]), (TCP, 3, [2, 2, 1]), (UDP, 3, [1, 1, 1])]
-)
-def test_later_packets_pay_for_tcp_that_was_dropped_behind_the_link(scene, proto, drops, charged_frames):
+def test_dropped_packets_are_not_charged(scene):
     name = "provider here", "ingress"
-    payload = transport(proto, 40_000, PORT).ljust(REQUEST - 34)
+    payload = transport(TCP, 40_000, PORT).ljust(REQUEST - 34)
     scene.limit(PROVIDER, HIGH)
     scene.empty(name)
-    for _ in range(drops):
-        assert scene.run("host", TO_PROVIDER, proto, payload) == "vpc_bandwidth"
+    for _ in range(3):
+        assert scene.run("host", TO_PROVIDER, TCP, payload) == "vpc_bandwidth"
 
     scene.empty(name, for_s=-1)
-    for frames in charged_frames:
-        before = scene.buckets()[name].bytes_
-        assert scene.run("host", TO_PROVIDER, proto, payload) == "to_backend"
-        assert scene.buckets()[name].bytes_ - before == frames * REQUEST
+    assert scene.run("host", TO_PROVIDER, TCP, payload) == "to_backend"
+    assert scene.charged() == {name: REQUEST}
+
+
+def test_a_bucket_of_0_7_0_keeps_its_counters_and_its_unpaid_bytes_are_ignored(scene):
+    scene.limit(ONE, HIGH)
+    stored = pack("=QQQQQQq", 10**9, 250_000_000, 0, 5_000, 7, 0, 200_000)
+    key = KEY.pack(ONE.vpc_id, NO_POD, DIRECTIONS["egress"])
+    scene.here.world.plane.maps.opened[abi.BANDWIDTH_MAP].set(key, stored)
+    scene.here.do(scene.here.world.apply)
+
+    assert scene.to_far() == "switched"
+    bucket = scene.buckets()["one here", "egress"]
+    assert (bucket.bytes_, bucket.drops) == (5_000 + REQUEST, 7)
+
+
+@pytest.mark.parametrize(("owner", "drop"), [("one here", "vpc_bandwidth"), ("client", "pod_bandwidth")])
+def test_small_packets_may_borrow_one_more_burst_and_are_charged(scene, owner, drop):
+    if owner == "client":
+        scene.limit_pod("client", LOWEST)
+    else:
+        scene.limit(ONE, LOWEST)
+
+    # At this rate, a burst takes 524 s, and a frame of 512 bytes 4.1 s. The remaining 324 s are 80 frames.
+    scene.empty((owner, "egress"), for_s=200)
+    assert scene.to_far(size=513) == drop
+    verdicts = Counter(scene.to_far(size=512) for _ in range(128))
+
+    assert verdicts["switched"] >= 80
+    assert verdicts[drop] > 0
+    assert scene.charged() == {(owner, "egress"): verdicts["switched"] * 512}
 
 
 def test_tcp_is_charged_the_headers_of_each_segment(scene):
