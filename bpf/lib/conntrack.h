@@ -3,6 +3,7 @@
 #ifndef JUNEAU_CONNTRACK_H
 #define JUNEAU_CONNTRACK_H
 
+#include "egress_tunnel.h"
 #include "frame_actions.h"
 #include "maps.h"
 #include "packet.h"
@@ -206,6 +207,12 @@ static __always_inline void track_request(struct endpoint_flow *flow, struct __s
 	track_tcp_state(flow, skb, packet, FLOW_CLIENT_FIN);
 	flow->packets += packets_in(skb);
 	flow->bytes += bytes_in(skb);
+
+	/* The node itself provokes such ACKs (egress_keepalive.py), so they must not keep an abandoned flow. The server
+	 * answers the client's own keepalives and data, and that counts.
+	 */
+	if (is_tunnelled(flow) && packet->tcp_flags == TCP_ACK && (flow->state & FLOW_ANSWERED))
+		return;
 	flow->last_seen_ns = now;
 }
 

@@ -66,6 +66,7 @@ GLOBAL int open_relayed(const struct endpoint_flow_key *flow_key, const struct e
 	flow->vpc_id = vpc_id;
 	flow->first_seen_ns = flow->last_seen_ns = bpf_ktime_get_ns();
 	flow->backend_vpc_id = JUNEAU_DEFAULT_VPC;
+	flow->backend_subnet_id = EGRESS_VNI;
 	flow->backend_ip = key.endpoint_ip;
 	flow->backend_port = key.endpoint_port;
 	flow->nat_ip = bpf_htonl(key.ifindex);

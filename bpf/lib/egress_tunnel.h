@@ -24,7 +24,7 @@ struct vxlan_key_with_source {
 	__u32 unused_ipv6[3];
 };
 
-/* Whether a flow of this node's Pod goes to a holder. Its `backend_node` is then the egress address. */
+/* Whether a flow uses the tunnel, at either end. On the Pod's node, its `backend_node` is then the egress address. */
 static __always_inline int is_tunnelled(const struct endpoint_flow *flow)
 {
 	return flow->backend_subnet_id == EGRESS_VNI;

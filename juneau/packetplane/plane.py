@@ -27,7 +27,7 @@ from juneau.packetplane import ifname_lookup, tc_filters, udp_gso, vxlan
 from juneau.packetplane.bpf import abi, bpffs, loader, tcx
 from juneau.packetplane.bpf.compiled_program_format import EGRESS, VXLAN, WORKER
 from juneau.packetplane.bpf.maps import BpfMap
-from juneau.packetplane.flows import expired_flow_gc, removed_backend_reset, wakeup_segment
+from juneau.packetplane.flows import egress_keepalive, expired_flow_gc, removed_backend_reset, wakeup_segment
 from juneau.packetplane.flows.policy_flow_gc import PolicyFlowCollector
 from juneau.packetplane.flows.removed_backend_reset import IdleClientWaker
 from juneau.packetplane.flows.vpc_endpoint_flow_gc import EndpointFlowCollector
@@ -133,6 +133,7 @@ class PacketPlane:
         self._policy_upkeep = PolicyFlowCollector(settings, program.policy_removal_fd)
         self._predictor = Predictor(self.maps.opened, program.compiled)
         self._wakeups = IdleClientWaker(settings, self.counters, self._paths, self.send)
+        keepalive = egress_keepalive.EgressKeepalive(self.maps.opened, self.counters, self._paths, self.send)
         self._udp_gso = udp_gso.UdpGso(self.maps.opened[abi.KERNEL_STACK_MAP], self._paths)
         self.name_grants = NameGrantMaps(self.maps.opened)
         self.callers = callers.CallerMap(self.maps.opened)
@@ -149,6 +150,7 @@ class PacketPlane:
             BackgroundJob(self._upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._policy_upkeep.begin, expired_flow_gc.SHARE),
             BackgroundJob(self._wakeups.begin, removed_backend_reset.SHARE),
+            BackgroundJob(keepalive.run, egress_keepalive.SHARE, egress_keepalive.INTERVAL_S),
             BackgroundJob(self.callers.sweep, callers.SWEEP_SHARE, callers.SWEEP_INTERVAL_S),
             BackgroundJob(self._udp_gso.run, udp_gso.SHARE, udp_gso.INTERVAL_S),
         )
@@ -646,7 +648,15 @@ class PacketPlane:
 
 
 _NOT_DROPS: Final = frozenset(
-    {"rx.frames", "rx.batches", "rx.reopened", "rx.read_error", "tx.slow_pod", "flows.woken"}
+    {
+        "rx.frames",
+        "rx.batches",
+        "rx.reopened",
+        "rx.read_error",
+        "tx.slow_pod",
+        "flows.woken",
+        "flows.keepalives",
+    }
 )
 
 

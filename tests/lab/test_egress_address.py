@@ -5,9 +5,12 @@ one address. Each Vpc has a server of its own, so the router counts every packet
 """
 
 import json
+import re
 import signal
 import socket
+import struct
 import subprocess
+import sys
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import dns.message
@@ -17,14 +20,14 @@ from scapy.layers.inet import IP, UDP
 
 from bench.netns import within
 from bench.peers.nameserver import node_nameserver
-from bench.peers.nodes import NODES, SERVER, three_nodes
+from bench.peers.nodes import NODES, ROUTER, SERVER, three_nodes
 from bench.peers.process import installed, serving
 from juneau.control.api.resources import NATGateway, NetworkPolicy, Subnet, Vpc
 from juneau.node.features.egress_addresses import vpc_tag
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import open_map
-from tests.doc_blocks import block
+from tests.doc_blocks import ROOT, block
 from tests.e2e.earlier_release import BEFORE_EGRESS_ADDRESSES, check_out
 from tests.lab.gateway_lab import exchange
 from tests.waiting import WAIT_TIMEOUT_S, wait_until
@@ -32,6 +35,8 @@ from tests.waiting import WAIT_TIMEOUT_S, wait_until
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 BLUE, GREEN, SPARE = "192.0.2.50", "192.0.2.51", "192.0.2.52"
+PUBLIC = "198.51.100.50"
+GUIDE = "docs/operate/egress-address.md"
 POD = "10.80.0.9"
 SERVERS = {"blue": "11.0.0.10", "green": "11.0.0.11", "grey": "11.0.0.12"}
 NARROW = "11.0.0.13"
@@ -164,9 +169,9 @@ def paused(nodes, *names):
         yield
 
 
-def holders(nodes):
+def holders(nodes, address=BLUE):
     """Return the nodes that hold blue's address, according to their metrics."""
-    line = f'juneau_egress_address_held{{vpc="blue",address="{BLUE}"}} 1'
+    line = f'juneau_egress_address_held{{vpc="blue",address="{address}"}} 1'
     return [
         node for node in NODES if line in nodes.shell(node, "curl -s --noproxy '*' 127.0.0.1:9477/metrics")
     ]
@@ -404,21 +409,108 @@ def test_a_connection_survives_when_the_address_moves_away_and_back(nodes):
             wait_until(lambda old=old: relayed_flows(nodes, old) == [])
 
 
+def test_a_pod_that_only_reads_gets_its_data_or_a_reset_after_a_failover(nodes):
+    with connection(nodes, "blue") as (reader, server), connection(nodes, "blue") as (orphan, closing_server):
+        # The server must send before a keepalive has opened the flow on the new holder.
+        with paused(nodes, "one"), counted(nodes, "three", "nft.egress_no_flow"):
+            nodes.move_address(BLUE, "three")
+            server.send(b"result")
+            closing_server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            closing_server.close()
+
+        with pytest.raises(ConnectionResetError):
+            orphan.recv(1)
+        assert reader.recv(6) == b"result"
+
+
+def test_the_pods_keepalives_postpone_the_idle_timeout_but_those_of_the_node_do_not(nodes):
+    def flow_on(node):
+        with closing(open_map(nodes.plane(node), abi.ENDPOINT_FLOW_MAP)) as flows:
+            values = map(abi.EndpointFlowValue.unpack, flows.items().values())
+            [flow] = (each for each in values if each.backend_port == 5432)
+        return flow
+
+    with connection(nodes, "blue", port=5432) as (reader, _):
+        before = {node: flow_on(node) for node in ("one", "two")}
+        wait_until(lambda: flow_on("two").packets > before["two"].packets)
+        for node, flow in before.items():
+            assert flow_on(node).last_seen_ns == flow.last_seen_ns
+
+        reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+        reader.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        wait_until(lambda: all(flow_on(node).last_seen_ns > before[node].last_seen_ns for node in before))
+
+
+def keepalived(nodes, node, config):
+    folder = config.parent
+    files = f"--use-file={config}", f"--pid={folder}/{node}.pid", f"--vrrp_pid={folder}/{node}.vrrp"
+    options = "--dont-fork", "--vrrp", "--log-console", "--no-syslog"
+    return serving([*within(nodes.netns[node]), installed("keepalived"), *options, *files])
+
+
+@pytest.fixture
+def public_interfaces(nodes):
+    """Each node has its default route on eth1, and blue has an address of that network."""
+    with ExitStack() as undo:
+        nodes.shell("router", "ip link add public address 02:00:00:00:01:fe up type bridge")
+        undo.callback(nodes.shell, "router", "ip link delete public")
+        nodes.shell("router", "ip address add 198.51.100.254/24 dev public")
+
+        for number, node in enumerate(NODES, 1):
+            peer = f"eth1 netns {nodes.netns[node]}"
+            nodes.shell("router", f"ip link add public-{node} up master public type veth peer {peer}")
+            undo.callback(nodes.shell, node, f"ip route replace default via {ROUTER}; ip link delete eth1")
+            undo.callback(nodes.shell, node, f"ip route flush {PUBLIC}; ip address flush to {PUBLIC}")
+            nodes.shell(node, f"ip link set eth1 up; ip address add 198.51.100.{number}/24 dev eth1")
+            nodes.shell(node, "ip route replace default via 198.51.100.254")
+
+        nodes.add_vpc("blue", PUBLIC)
+        nodes.settle()
+        yield
+
+
+def test_tunnel_packets_on_the_public_interface_are_dropped_and_counted(nodes, public_interfaces):
+    # With a strict rp_filter, the holder would ignore the ARP request, which has the private source.
+    nodes.shell("one", "sysctl -qw net.ipv4.conf.eth1.arp_announce=2")
+    nodes.move_address(PUBLIC, "two")
+    with counted(nodes, "two", "nft.egress_interface"):
+        assert not arrives(nodes, "blue", SERVER)
+
+
+def test_the_recipe_for_two_interfaces_works_and_fails_over(nodes, public_interfaces, tmp_path):
+    addresses = block(GUIDE, "two interfaces: keepalived", "text")
+    config = tmp_path / "keepalived.conf"
+    config.write_text(re.sub(r"virtual_ipaddress \{[^}]*\}", addresses, block(GUIDE, "keepalived", "text")))
+    for node in NODES:
+        nodes.shell(node, block(GUIDE, "two interfaces: route", "sh"))
+
+    def check_holder(node):
+        wait_until(lambda: holders(nodes, PUBLIC) == [node])
+        assert client.get(nodes.control(node), "addresses")[PUBLIC] == "eth0"  # `describe` asks this
+        for pod in ("blue", "blue-three"):
+            with connection(nodes, pod, SERVER) as ends:
+                assert ends[1].getpeername()[0] == PUBLIC
+                exchange([ends], 200_000)
+        assert source(nodes, "grey-three") == "198.51.100.3"
+
+    with keepalived(nodes, "two", config):
+        check_holder("two")
+        with keepalived(nodes, "three", config):
+            # VRRP still passes on eth0, so keepalived must notice this by itself.
+            nodes.shell("router", "ip link set public-two down")
+            check_holder("three")
+
+
 def test_keepalived_replaces_an_unplugged_holder_without_any_daemon(nodes, tmp_path):
     config = tmp_path / "keepalived.conf"
-    config.write_text(block("docs/operate/egress-address.md", "keepalived", "text"))
-
-    def keepalived(node):
-        files = f"--use-file={config}", f"--pid={tmp_path}/{node}.pid", f"--vrrp_pid={tmp_path}/{node}.vrrp"
-        options = "--dont-fork", "--vrrp", "--log-console", "--no-syslog"
-        return serving([*within(nodes.netns[node]), installed("keepalived"), *options, *files])
+    config.write_text(block(GUIDE, "keepalived", "text"))
 
     nodes.move_address(BLUE)
     wait_until(lambda: holders(nodes) == [])
     with ExitStack() as running:
-        running.enter_context(keepalived("two"))
+        running.enter_context(keepalived(nodes, "two", config))
         wait_until(lambda: holders(nodes) == ["two"])
-        running.enter_context(keepalived("three"))
+        running.enter_context(keepalived(nodes, "three", config))
         assert source(nodes, "blue") == BLUE
 
         running.enter_context(paused(nodes, *NODES))
@@ -569,6 +661,18 @@ def test_a_node_that_is_rolled_back_to_0_6_0_fails_closed(nodes, tmp_path):
         nodes.start_daemon("three")
         nodes.settle()
     assert source(nodes, "blue") == source(nodes, "blue-three") == BLUE
+
+
+def test_the_earlier_release_can_rewrite_the_table(nodes, tmp_path):
+    check_out(tmp_path / "earlier")
+    write = (
+        "from juneau.node.linux import egress_address_rules as rules;"
+        f"rules.write({{'{BLUE}': '169.254.77.200'}})"
+    )
+    nodes.add_namespace("rollback")
+    for checkout in (ROOT, tmp_path / "earlier"):
+        nodes.shell("rollback", f'cd {checkout}; {sys.executable} -c "{write}"')
+    assert f"snat to {BLUE}" in nodes.shell("rollback", "nft list table ip juneau_egress")
 
 
 def test_uninstalling_leaves_no_rule(nodes):

@@ -16,7 +16,7 @@ from juneau.node.linux.nftables import Chain, Rules, Table
 from juneau.packetplane.bpf import abi
 
 TABLE: Final = Table("ip", "juneau_egress")
-COUNTERS: Final = ("egress_mismatch", "egress_foreign")
+COUNTERS: Final = ("egress_mismatch", "egress_foreign", "egress_no_flow")
 _WITHOUT_TABLE: Final = ip_rules.Blackhole(EGRESS_SOURCES, abi.EGRESS_MARK)
 
 
@@ -39,6 +39,12 @@ def rules(sources: Mapping[IPv4Address, IPv4Address]) -> Rules:
     checks.append(f"{foreign} ct status snat counter name egress_foreign drop")
     checks.append(f"{foreign} meta skuid != 0 counter name egress_foreign drop")
 
+    # After a failover, the node's own TCP would reset a server that sends before the Pod does. The rule does
+    # not use @addresses: after a rollback this chain stays, and 0.7.0 must be able to delete that set.
+    addresses = ", ".join(map(str, sorted(sources)))
+    to_snat_port = f"ip daddr {{ {addresses} }} tcp dport >= 1024"  # SNAT uses no privileged port
+    no_flow = f"{to_snat_port} tcp flags & syn == 0 ct state new,invalid counter name egress_no_flow drop"
+
     chains = (
         Chain("unmark", "filter hook prerouting priority raw - 10", [unmark]),
         Chain(
@@ -47,6 +53,7 @@ def rules(sources: Mapping[IPv4Address, IPv4Address]) -> Rules:
             [f"ip saddr != {EGRESS_SOURCES} accept", *snat],
         ),
         Chain("check_source", "filter hook postrouting priority srcnat + 10", checks),
+        Chain("input", "filter hook input priority filter", [no_flow]),
     )
     return Rules(
         TABLE,

@@ -17,6 +17,8 @@ from juneau.packetplane.bpf.abi import EGRESS_VNI
 
 NODES: Final = "nodes"
 """The nftables set of the nodes' VXLAN addresses."""
+WRONG_INTERFACE: Final = "egress_interface"
+"""The counter of tunnel packets for an egress address that arrive on another interface than the nodes'."""
 _VNI: Final = "@th,96,24"
 """The VNI of a VXLAN packet: its offset from the UDP header, and its length, in bits."""
 _LOOPBACK: Final = 1
@@ -70,6 +72,8 @@ def rules(
     forward = [f"ip daddr @{NODES} udp dport {port} drop"]
     elsewhere = " ".join(f"iif != {each}" for each in sorted(interfaces)) or "fib saddr . iif oif missing"
     arriving = [f"udp dport {port} {elsewhere} drop"]
+    counted = []
+    counters = []
 
     # An egress address is the end of a tunnel too, but leads into no Subnet.
     if egress_addresses:
@@ -80,15 +84,20 @@ def rules(
 
         # A holder tunnels its own Pods' packets to itself. On Linux 6.1, they fail the reverse path check.
         arriving.insert(0, f"udp dport {port} iif {_LOOPBACK} {_VNI} {EGRESS_VNI} accept")
+
+        # Count these before routing, where a strict rp_filter drops them before our rule does.
+        misrouted = f"{to_holder} ip saddr @{NODES} iif != {_LOOPBACK} {elsewhere}"
+        counted.append(f"{misrouted} counter name {WRONG_INTERFACE}")
+        counters.append(WRONG_INTERFACE)
     arriving.append(f"ip daddr != @{NODES} udp dport {port} drop")
 
     chains = (
         nftables.Chain("forward", "filter hook forward priority filter", forward),
         nftables.Chain("input", "filter hook input priority filter", arriving),
-        nftables.Chain("tunnel_prerouting", "filter hook prerouting priority raw", untracked),
+        nftables.Chain("tunnel_prerouting", "filter hook prerouting priority raw", untracked + counted),
         nftables.Chain("tunnel_output", "filter hook output priority raw", untracked),
     )
-    return nftables.Rules(host_link.TABLE, chains, {NODES: frozenset(nodes)})
+    return nftables.Rules(host_link.TABLE, chains, {NODES: frozenset(nodes)}, counters=counters)
 
 
 def write(make: Callable[[Collection[int]], nftables.Rules], nodes: Iterable[IPv4Address] | None) -> set[int]:

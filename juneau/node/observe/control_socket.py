@@ -117,7 +117,7 @@ class ControlSocket:
             "overview": lambda: service_and_failure_stats.page(self._node, self.health),
             "progress": self._progress,
             "applied": self._applied,
-            "addresses": _interfaces_by_address,
+            "addresses": lambda: _interfaces_by_address(self._node),
             "drops": self.drops,
             "bandwidth": lambda: self._node.feature(BandwidthLimits).usage(),
             "denials": lambda: denials.rows(self._node),
@@ -187,8 +187,9 @@ class ControlSocket:
         return web.Response(body=body, headers={"Content-Type": metrics.CONTENT_TYPE})
 
 
-async def _interfaces_by_address() -> dict[str, str]:
-    addresses = await asyncio.to_thread(local_addresses.read)
+async def _interfaces_by_address(node: Node) -> dict[str, str]:
+    own_node = node.view.machines.get(node.view.node)
+    addresses = await asyncio.to_thread(local_addresses.read, own_node.address if own_node else None)
     return {str(address): local.interface for address, local in addresses.items()}
 
 

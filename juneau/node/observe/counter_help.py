@@ -91,6 +91,8 @@ nft.bypassed           drop: another BPF program has passed it to the node, befo
 bpf.egress_address     drop: this node does not know the egress address as one of the packet's Vpc
 nft.egress_mismatch    drop: from a NATGateway with an egress address, but SNATed to another address
 nft.egress_foreign     drop: the kernel has given an egress address to other traffic; is it a primary address?
+nft.egress_no_flow     drop: TCP to an egress address without a conntrack entry, as after a failover
+nft.egress_interface   drop: another node routes the egress address to the wrong interface of this one
 nft.gateway_to_node    drop: from a NATGateway to an address of the node itself
 nft.gateway_rewritten  drop: from a NATGateway to an address that the node DNATs, as kube-proxy does
 nft.gateway_never      drop: from a NATGateway into the cluster, although BPF let it pass
@@ -137,6 +139,7 @@ bpf.untracked          allowed packets above a VPC's quota of policy flows; repl
 bpf.not_logged         packets above a VPC's quota of flow log records; forwarding is not affected
 flows.evicted          connections to endpoints evicted because the table was full: the idle ones
 flows.woken            segments to clients that waited for a backend that is deleted, to reset them
+flows.keepalives       segments to silent clients of an egress address, so that a new holder learns the flow
 rx.frames              frames read from the TAP
 rx.batches             batches of frames read from the TAP
 rx.read_error          failures to read the TAP; juneau then opens it again

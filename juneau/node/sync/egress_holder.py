@@ -50,10 +50,10 @@ class EgressHolder:
     async def _check(self) -> None:
         sources = self._feature.sources
         started_ns = time.monotonic_ns()
-        local = await asyncio.to_thread(local_addresses.read)
+        own_node = self._node.view.machines.get(self._node.view.node)
+        local = await asyncio.to_thread(local_addresses.read, own_node.address if own_node else None)
         held = {address: local.get(address) for address in sources}
 
-        own_node = self._node.view.machines.get(self._node.view.node)
         if own_node and own_node.address in local:
             self._main_interface = local[own_node.address].interface
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.linux import egress_address_rules, nat_gateway_rules, probe_routes
+from juneau.node.linux import egress_address_rules, nat_gateway_rules, probe_routes, underlay_firewall
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.sync import ingress_guard
 from juneau.packetplane.bpf.abi import PlaneCounter
@@ -48,6 +48,7 @@ USED = {
             *egress_address_rules.COUNTERS,
             *probe_routes.RULES.counters,
             ingress_guard.COUNTER,
+            underlay_firewall.WRONG_INTERFACE,
         )
     },
     "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)}
