@@ -2,6 +2,7 @@
 
 import socket
 import struct
+from contextlib import nullcontext
 from ipaddress import IPv4Address
 from types import SimpleNamespace
 
@@ -42,14 +43,14 @@ def connect(topology):
     return client
 
 
-async def test_a_route_outlasts_the_first_resync_after_its_pod(connected, network, listeners):
+async def test_a_route_outlasts_the_first_resync_after_its_pod(connected, network, keeper, listeners):
     """That resync may come at once, while the kubelet still probes."""
     pod, machine = listeners
     for nics, reached in (([], pod), ([POD], pod), ([], pod), ([], machine)):
         await network.set_probed(nics)
         with connect(connected):
             reached.accept()[0].close()
-    assert network.take_restored() == []
+    assert await keeper.restore(nullcontext()) == []
 
 
 async def test_a_pod_that_returns_and_is_deleted_again_gets_the_same_delay(connected, network, listeners):
