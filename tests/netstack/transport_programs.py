@@ -188,12 +188,8 @@ class Tcp(Program):
         for _ in range(count):
             self.transport.write(bytes(size))
             self.sent += size
-            self.after_small_write()
         self.note("write buffer", self.transport.get_write_buffer_size())
         self.write()
-
-    def after_small_write(self):
-        pass
 
     def write_eof(self):
         if not self.tls and not self.transport.is_closing() and self._may_send():
@@ -291,11 +287,6 @@ class Streams(Tcp):
     def write(self, *before):
         super().write(*before)
         self.spawn(self._drain())
-
-    def after_small_write(self):
-        with contextlib.closing(self._writer.drain()) as drain, contextlib.suppress(StopIteration):
-            drain.send(None)
-            self.note("drain yields")
 
     def pause(self):
         self.is_reading = False

@@ -128,6 +128,15 @@ def reader_of(protocol: asyncio.BaseProtocol | None) -> asyncio.StreamReader | N
     return getattr(protocol, "_stream_reader", None)
 
 
+def pauses_only_drain(protocol: asyncio.BaseProtocol | None) -> bool:
+    """Return whether the protocol has the `pause_writing` of asyncio's streams, which just blocks `drain`.
+
+    A protocol with a method of its own may take the call for a sign of a slow reader, and drop messages.
+    """
+    bound_method = getattr(protocol, "pause_writing", None)
+    return getattr(bound_method, "__func__", None) is asyncio.StreamReaderProtocol.pause_writing
+
+
 def feed_buffered_protocol(protocol: asyncio.BufferedProtocol, data: Buffer) -> None:
     protocols._feed_data_to_buffered_proto(protocol, data)  # type: ignore[attr-defined]
 
@@ -203,6 +212,7 @@ class TlsInternals(sslproto.SSLProtocol):
     _fatal_error: Callable[..., None]
     _get_write_buffer_size: Callable[[], int]
     _incoming: MemoryBIO
+    _loop: asyncio.AbstractEventLoop
     _outgoing: MemoryBIO
     _outgoing_high_water: int
     _process_outgoing: Callable[[], None]

@@ -22,12 +22,12 @@ import logging
 from contextvars import Context
 from typing import Any, Final, TypeAlias
 
-from juneau.netstack.aio.asyncio_internals import reader_of, unread_bytes
+from juneau.netstack.aio.asyncio_internals import pauses_only_drain, reader_of, unread_bytes
 from juneau.netstack.aio.delayed_reset import DelayedReset
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.io_scheduler import Scheduler
 from juneau.netstack.tcp import TcpConnection
-from juneau.netstack.types import CloseReason, Misuse
+from juneau.netstack.types import SECOND, CloseReason, Misuse
 
 _log = logging.getLogger(__name__)
 
@@ -54,12 +54,15 @@ LOW_WATER: Final = HIGH_WATER // 4
 """The default limits of the write buffer in bytes, which are those of asyncio. The protocol's writing is
 paused above HIGH_WATER, and resumed at or below LOW_WATER.
 """
-WRITES_AFTER_FIN: Final = HIGH_WATER // 4
-"""The number of writes in one loop iteration, after the peer's FIN, at which a stream's `drain` waits to
-learn whether that peer still reads. It grows in proportion to a raised high-water mark.
+BURST_WRITES: Final = 256
+BURST_US: Final = 10_000
+"""A stream's `drain` yields after this many writes in one loop iteration, or if they take this long."""
+MIN_BURST_US: Final = 250
+"""The least time from the start of such a burst until `drain` returns. Real writes take about that long, but
+virtual time would stand still, so that no packet would ever arrive.
 """
-PEER_WAIT_S: Final = 0.2
-"""The most seconds of that wait. A peer whose window is closed acknowledges nothing."""
+WRITES_PER_CHECK: Final = 8
+"""Only one of this many writes looks for a burst, so that an ordinary reply does not read the clock."""
 LOST_WRITES: Final = 5
 """The number of the write to a closed transport that logs a warning, as in asyncio. All such writes are
 discarded. A TCP transport warns only once, and a UDP transport also at each later write.
@@ -68,11 +71,11 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 
 class ConnectionDataPump:
     __slots__ = (
-        "_burst_writes", "_context", "_eof_received", "_in_context", "_is_buffered_protocol",
-        "_read_ahead_until", "_read_scheduled", "_scheduler", "_started", "_takes_views", "_transport",
-        "_wakes_at_burst", "_wakes_at_delivery", "_writes_since_read", "closing", "conn", "eof_written",
-        "high_water", "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused",
-        "read_chunk", "resets_on_close", "snd_limit",
+        "_burst_began_at", "_burst_writes", "_context", "_eof_received", "_in_context",
+        "_is_buffered_protocol", "_is_yielding", "_read_ahead_until", "_read_scheduled", "_scheduler",
+        "_started", "_takes_views", "_transport", "_wakes_at_burst", "_wakes_at_delivery",
+        "_writes_since_read", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
+        "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -112,8 +115,10 @@ class ConnectionDataPump:
         self.protocol_paused = False
         self.eof_written = False
         self._writes_since_read = 0
-        self._wakes_at_burst = -1  # identifies the loop iteration of the last write after the peer's FIN
+        self._wakes_at_burst = -1  # identifies the loop iteration of the last burst of writes
         self._burst_writes = 0  # the number of writes in that iteration
+        self._burst_began_at = 0
+        self._is_yielding = False  # the protocol was paused only to let the event loop run
 
         # Ending
         self.closing = False
@@ -138,6 +143,9 @@ class ConnectionDataPump:
             self._scheduler.loop.call_soon(self._begin, protocol)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        if self._is_yielding:
+            self._end_yield()  # the new protocol knows of no pause
+
         self.protocol: asyncio.BaseProtocol | None = protocol
         self._is_buffered_protocol = isinstance(protocol, asyncio.BufferedProtocol)
         # A StreamReader copies the data itself.
@@ -393,8 +401,8 @@ class ConnectionDataPump:
             conn.want_writable = True  # asks for `on_writable` when the queue shrinks
             self._maybe_pause()
 
-        if conn.rcv.fin_seq is not None:  # the peer has sent FIN, and may no longer read
-            self._on_write_after_fin()
+        if not self._writes_since_read % WRITES_PER_CHECK:
+            self._check_burst()
 
     def send_all(self, pieces: list[BytesLike]) -> None:
         """Queue one or more pieces as a single write, so that they can share packets."""
@@ -410,36 +418,48 @@ class ConnectionDataPump:
         # Only the last piece triggers output and flow control.
         self.send(pieces[-1])
 
-    def _on_write_after_fin(self) -> None:
-        """Briefly pause a task that writes without ever yielding, so that it can learn that the peer is gone.
+    def _check_burst(self) -> None:
+        """Let `drain` yield if a task has written for long without doing so.
 
-        A FIN does not say whether the peer still reads; only its ACK or RST for our data does. A kernel gets
-        that answer while the task writes, but the stack needs the event loop
-        (docs/decisions/0062-transports.md).
+        A kernel sends the data, and learns that the peer is gone, while such a task runs. The stack needs the
+        event loop for both (docs/decisions/0062-transports.md).
         """
-        # Count the writes of this loop iteration (`wakes` changes from one to the next). Only very many show
-        # a task that never yields.
-        if self._wakes_at_burst != self._scheduler.wakes:
+        now = self._scheduler.clock()
+        if self._wakes_at_burst != self._scheduler.wakes:  # it changes from one loop iteration to the next
             self._wakes_at_burst = self._scheduler.wakes
+            self._burst_began_at = now
             self._burst_writes = 0
-        self._burst_writes += 1
-        if self._burst_writes < WRITES_AFTER_FIN or self._burst_writes < self.high_water / 4:
+        self._burst_writes += WRITES_PER_CHECK
+
+        elapsed_us = now - self._burst_began_at
+        if self._burst_writes >= BURST_WRITES or elapsed_us >= BURST_US:
+            self._wakes_at_burst = -1
+            self._let_drain_yield(max(0, MIN_BURST_US - elapsed_us) / SECOND)
+
+    def _let_drain_yield(self, delay_s: float) -> None:
+        if self.protocol_paused or self.lost:
             return
 
-        # Pause only asyncio's streams, where this just blocks `drain`. A protocol with its own
-        # `pause_writing` would take the call for a sign of a slow reader.
-        bound_method = getattr(self.protocol, "pause_writing", None)
-        pause_writing = getattr(bound_method, "__func__", None)
-        only_drain_waits = pause_writing is asyncio.StreamReaderProtocol.pause_writing
-        if only_drain_waits and not self.protocol_paused and not self.lost:
+        protocol: Any = self.protocol
+        if hasattr(protocol, "let_drain_yield"):  # TLS has its own flow control, and knows the application
+            protocol.let_drain_yield(delay_s)
+        elif pauses_only_drain(protocol):
             self.protocol_paused = True
-            self.conn.want_writable = True
-            self._scheduler.loop.call_later(PEER_WAIT_S, self._stop_waiting_for_peer)
+            self._is_yielding = True
+            self._scheduler.loop.call_later(delay_s, self._end_yield)
             self._call_protocol("pause_writing")
 
-    def _stop_waiting_for_peer(self) -> None:
-        if not self.lost:
-            self._maybe_resume()
+    def _end_yield(self) -> None:
+        """Resume the protocol, unless its further writes have passed the high-water mark."""
+        if (
+            self._is_yielding
+            and self.protocol_paused
+            and not self.lost
+            and self.buffered() <= self.high_water
+        ):
+            self.protocol_paused = False
+            self._call_protocol("resume_writing")
+        self._is_yielding = False
 
     def set_limits(self, high: Any, low: Any) -> None:
         self.high_water = high
@@ -526,7 +546,7 @@ class ConnectionDataPump:
         if self.lost or not self._started or reason is CloseReason.NORMAL:
             return
 
-        has_blocked_writer = self.protocol_paused or self.buffered() > 0
+        has_blocked_writer = (self.protocol_paused and not self._is_yielding) or self.buffered() > 0
         if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or has_blocked_writer:
             # Our side has ended it, or a writer would wait for ever. Fail now, after the received data.
             while self.is_reading() and self.conn.recv_queue_bytes:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from ssl import SSLError, SSLWantReadError
 from typing import Any, Final
 
-from juneau.netstack.aio.asyncio_internals import TLS_OPEN, SSLProtocol, TlsInternals
+from juneau.netstack.aio.asyncio_internals import TLS_OPEN, SSLProtocol, TlsInternals, pauses_only_drain
 from juneau.netstack.types import Buffer
 
 PIECE: Final = 16 * 1024
@@ -36,6 +36,9 @@ _per_thread: Final = _PerThread()
 
 
 class TlsProtocol(TlsInternals):
+    _is_yielding = False
+    """Whether the application was paused only to let the event loop run."""
+
     def __init__(self, *args: Any, **options: Any) -> None:
         self.max_size = 0  # asyncio allocates a receive buffer of this size
         super().__init__(*args, **options)
@@ -163,7 +166,21 @@ class TlsProtocol(TlsInternals):
             self._held += sum(map(len, records))
         if records:
             self._transport.writelines(records)  # not joined: a copy costs half as much as the encryption
-        self._control_app_writing()
+        if not self._is_yielding:  # or it would resume the application at once
+            self._control_app_writing()
+
+    def let_drain_yield(self, delay_s: float) -> None:
+        """Pause a stream for `delay_s`. The transport calls this after a burst of writes."""
+        if self._state is TLS_OPEN and not self._app_writing_paused and pauses_only_drain(self._app_protocol):
+            self._is_yielding = True
+            self._app_writing_paused = True
+            self._app_protocol.pause_writing()
+            self._loop.call_later(delay_s, self._end_yield)
+
+    def _end_yield(self) -> None:
+        self._is_yielding = False
+        if self._app_protocol is not None:  # None once the connection is lost
+            self._control_app_writing()
 
     def _get_write_buffer_size(self) -> int:
         return self._held + self._write_buffer_size

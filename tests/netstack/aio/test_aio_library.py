@@ -6,8 +6,10 @@ import errno
 import math
 import socket
 import ssl
+import time
 from contextlib import closing
 from ipaddress import ip_address
+from unittest.mock import Mock
 
 import pytest
 
@@ -82,12 +84,14 @@ async def test_an_impairment_is_checked_whenever_it_is_set():
 # --- writes ---
 
 
-async def count_yields(writer, writes):
+async def count_yields(writer, writes, work_s=0):
     """Write single bytes with `drain`, and return during how many of them the event loop has run."""
     yields = 0
     has_run = []
     asyncio.get_running_loop().call_soon(has_run.append, True)
     for _ in range(writes):
+        if work_s:
+            time.sleep(work_s)  # noqa: ASYNC251 (it stands for computing)
         writer.write(b"x")
         await writer.drain()
         if has_run:
@@ -96,29 +100,63 @@ async def count_yields(writer, writes):
     return yields
 
 
-@pytest.mark.parametrize("is_secure", [False, True])
-async def test_drain_does_not_yield_below_the_high_water_mark(stacks, tmp_path, is_secure):
+@pytest.fixture(params=["tcp", "tls"])
+def tls(request, tmp_path):
+    """The options for a server, and those for its client."""
+    if request.param == "tcp":
+        return {}, {}
+    files = certificate(tmp_path, "localhost")
+    secure = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    secure.load_cert_chain(*files)
+    return {"ssl": secure}, {
+        "ssl": ssl.create_default_context(cafile=files[0]),
+        "server_hostname": "localhost",
+    }
+
+
+async def yields_to_a_reading_peer(stacks, tls, writes, work_s=0):
     async def count(reader, writer):
         with closing(writer):
-            received.set_result(len(await reader.readexactly(2_000)))
+            received.set_result(await reader.readexactly(writes))
             await reader.read()
 
-    secure = trusting = None
-    if is_secure:
-        files = certificate(tmp_path, "localhost")
-        secure = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        secure.load_cert_chain(*files)
-        trusting = ssl.create_default_context(cafile=files[0])
-    loop = asyncio.get_running_loop()
-    received = loop.create_future()
-    await stacks[1].start_server(count, port=7, ssl=secure)
-    _, writer = await stacks[0].open_connection(
-        FAR, 7, ssl=trusting, server_hostname=trusting and "localhost"
-    )
-    assert await count_yields(writer, 2_000) == 0
-    assert await received == 2_000
+    received = asyncio.get_running_loop().create_future()
+    await stacks[1].start_server(count, port=7, **tls[0])
+    _, writer = await stacks[0].open_connection(FAR, 7, **tls[1])
+    yields = await count_yields(writer, writes, work_s)
+    assert await received == b"x" * writes
     writer.close()
     await writer.wait_closed()
+    return yields
+
+
+@pytest.mark.parametrize(("writes", "yields"), [(200, 0), (2_000, 7)])
+def test_drain_yields_once_in_256_writes(tls, writes, yields):
+    async def main():
+        async with two_stacks(linger_s=0) as stacks:
+            return await yields_to_a_reading_peer(stacks, tls, writes)
+
+    with Network() as net:  # in virtual time, a busy machine cannot make the writes slow
+        assert net.run(main(), on=net.host("here")) == yields
+
+
+async def test_drain_yields_earlier_between_slow_writes(stacks, tls):
+    # The clock is read at every eighth write, and eight writes take over 10 ms.
+    assert await yields_to_a_reading_peer(stacks, tls, writes=48, work_s=0.002) >= 2
+
+
+async def test_a_new_protocol_is_not_resumed_from_the_yield_of_a_stream(stacks):
+    await stacks[1].create_server(asyncio.Protocol, port=7)
+    _, writer = await stacks[0].open_connection(FAR, 7)
+    for _ in range(300):
+        writer.write(b"x")
+
+    successor = Mock(asyncio.Protocol)
+    with closing(writer):
+        writer.transport.set_protocol(successor)
+        await writer.drain()
+        await asyncio.sleep(0.01)
+        assert successor.mock_calls == []
 
 
 def test_a_loop_of_write_and_drain_notices_that_the_peer_has_closed():
@@ -134,22 +172,17 @@ def test_a_loop_of_write_and_drain_notices_that_the_peer_has_closed():
         net.run(main(), on=net.host("here"))
 
 
-@pytest.mark.parametrize(
-    ("sends_fin", "high_water", "yields"), [(False, None, 0), (True, None, 1), (True, 1 << 20, 0)]
-)
-async def test_drain_waits_for_a_reading_peer_only_after_its_fin(stacks, sends_fin, high_water, yields):
-    accepted = asyncio.Queue()
-    await stacks[1].start_server(lambda *streams: accepted.put_nowait(streams), port=7)
-    reader, writer = await stacks[0].open_connection(FAR, 7)
-    peer_reader, peer_writer = await accepted.get()
-    if sends_fin:
-        peer_writer.write_eof()
-        await reader.read()
+async def test_a_yield_ends_below_the_high_water_mark_although_the_peer_is_silent(stacks):
+    await stacks[1].create_server(asyncio.Protocol, port=7)
+    _, writer = await stacks[0].open_connection(FAR, 7)
+    stacks[1].pause_sending()
 
-    with closing(writer), closing(peer_writer):
-        writer.transport.set_write_buffer_limits(high_water)
-        assert await count_yields(writer, 20_000) == yields
-        assert await peer_reader.readexactly(20_000) == b"x" * 20_000
+    with closing(writer):
+        writer.transport.set_write_buffer_limits(high=8 << 20, low=0)
+        for _ in range(300):
+            writer.write(bytes(8_000))
+        await writer.drain()
+        assert writer.transport.get_write_buffer_size() > 0
 
 
 async def test_drain_goes_on_if_a_peer_is_silent_after_its_fin(stacks):
@@ -159,7 +192,7 @@ async def test_drain_goes_on_if_a_peer_is_silent_after_its_fin(stacks):
 
     stacks[1].pause_sending()
     with closing(writer):
-        assert await count_yields(writer, 20_000) == 1
+        assert await count_yields(writer, 2_000) >= 7
 
 
 # --- durations ---
