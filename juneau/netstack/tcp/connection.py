@@ -367,7 +367,7 @@ class TcpConnection:
 
     def set_user_timeout(self, timeout: Micros = 0, *, timeout_s: float = 0.0) -> None:
         """End the connection if its data waits this long without progress (TCP_USER_TIMEOUT). 0 turns that
-        off.
+        off. With keepalive, it also limits a peer's silence, in place of the number of probes.
 
         `timeout` is in microseconds; `timeout_s` gives it in seconds, and takes precedence.
         """

@@ -71,7 +71,8 @@ class TcpSettings(TcpSettingsOrder):
     """
     user_timeout: Micros = 0
     """How long data may wait for an ACK or an open window, without progress, before the connection ends (RFC
-    5482). With 0, only the limits on retransmissions apply.
+    5482). With 0, only the limits on retransmissions apply. With keepalive, it also limits a peer's silence,
+    in place of the number of probes.
 
     No connection would survive a value below a millisecond, so such a value warns, and means `rto_min`.
     """

@@ -102,7 +102,7 @@ def _give_up(conn: TcpConnection, now: Micros) -> None:
 
 
 def _on_keepalive(conn: TcpConnection, now: Micros) -> None:
-    """Send a keepalive probe if the connection is idle, or end it if all probes have gone unanswered.
+    """Send a keepalive probe if the connection is idle, or end it if the probes have gone unanswered.
 
     Neither happens while data is unacknowledged or unsent: other timers detect a dead peer then.
     """
@@ -114,7 +114,12 @@ def _on_keepalive(conn: TcpConnection, now: Micros) -> None:
         transitions.watch(conn, KEEPALIVE, last + keepalive.idle)
         return
     if not conn.snd.flight and not conn.snd.has_unsent():
-        if conn._keep_probes >= keepalive.probes:
+        if conn.user_timeout:
+            # As on Linux, it replaces the count of probes (tcp(7)), but the peer gets at least one.
+            is_dead = conn._keep_probes > 0 and now - last >= conn.user_timeout
+        else:
+            is_dead = conn._keep_probes >= keepalive.probes
+        if is_dead:
             _give_up(conn, now)
             return
         conn._keep_probes += 1

@@ -958,6 +958,20 @@ def test_answered_keepalive_probes_do_not_count(isns):
     assert conn.state is State.ESTABLISHED
 
 
+@pytest.mark.parametrize(
+    ("probes", "user_timeout_s", "ends_at_s"),
+    [(2, 0, 3), (9, 3, 3), (2, 8, 8), (9, 0.5, 2), (9, 3.5, 4)],  # Linux ends them at the same times
+)
+def test_the_user_timeout_replaces_the_count_of_keepalive_probes(probes, user_timeout_s, ends_at_s):
+    host, _peer, conn = established()
+    conn.set_keepalive(True, host.now, idle=SECOND, interval=SECOND, probes=probes)
+    conn.set_user_timeout(timeout_s=user_timeout_s)
+
+    at, last = host.advance(60 * SECOND)[-1]
+    assert (at, last.tcp.flag_text) == (ends_at_s * SECOND, "RA")
+    assert host.take_events() == [Closed(conn, CloseReason.TIMEOUT)]
+
+
 def test_user_timeout_starts_with_unacknowledged_data():
     """Idle time does not count towards the user timeout (the bug smoltcp#1202)."""
     host, _peer, conn = established(adjusted(NO_TIMESTAMPS, user_timeout=5 * SECOND))
