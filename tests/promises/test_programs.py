@@ -8,12 +8,14 @@ the test that needs it, and mark that test `slow`. A program that fails on the r
 import asyncio
 import contextvars
 import enum
+import socket
 
 import pytest
 from packaging.version import Version
 
 import juneau
 from juneau.services import VirtualService, VpcService, shared
+from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
 
 
@@ -135,7 +137,95 @@ def test_a_feed_that_skips_slow_readers_sends_all_lines_to_a_fast_one():
         assert net.run(ask("feed"), on=net.pod("blue")) == b"line\n" * 1000
 
 
+@right_since("0.8.0", Reason.RESTORED_BEHAVIOUR)
+def test_rows_of_an_export_arrive_while_it_is_written():
+    written = []
+
+    async def export(reader, writer):
+        for row in range(10_000):
+            writer.write(b"%d\n" % row)
+            written.append(row)
+            await writer.drain()
+        writer.close()
+
+    async def download():
+        reader, writer = await asyncio.open_connection("server", 7000)
+        await reader.readline()
+        written_by_then = len(written)
+        assert (await reader.read()).endswith(b"9999\n")
+        writer.close()
+        return written_by_then
+
+    with Network() as net:
+        net.complete(asyncio.start_server(export, port=7000), on=net.host("server"))
+        assert net.run(download(), on=net.host("client")) < 10_000
+
+
+def test_a_loop_of_write_and_drain_ends_when_the_peer_has_closed():
+    async def upload():
+        reader, writer = await asyncio.open_connection("server", 7000)
+        await reader.read()
+        for _ in range(20_000):
+            writer.write(b"x")
+            await writer.drain()
+
+    with Network() as net:
+        net.complete(asyncio.start_server(lambda _, writer: writer.close(), port=7000), on=net.host("server"))
+        with pytest.raises(ConnectionError):
+            net.run(upload(), on=net.host("client"))
+
+
+# Keepalive
+
+
+def seconds_until_an_idle_connection_ends(loss):
+    """The client has keepalive and a user timeout of 30 s. It gives up by itself after 600 s."""
+
+    async def wait_for_news():
+        reader, writer = await asyncio.open_connection("server", 7000)
+        sock = writer.get_extra_info("socket")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000)
+        net.link(server, client, loss=loss)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.read(), 600)
+        writer.close()
+        return round(net.now)
+
+    with Network() as net:
+        server, client = net.host("server"), net.host("client")
+        net.complete(net.loop.create_server(asyncio.Protocol, port=7000), on=server)
+        return net.run(wait_for_news(), on=client)
+
+
+def test_a_user_timeout_spares_an_idle_peer_that_answers_probes():
+    assert seconds_until_an_idle_connection_ends(loss=0.0) == 600
+
+
+@right_since("0.8.0", Reason.CORRECTED_RESULT)
+def test_a_user_timeout_gives_up_a_silent_peer_as_linux_does():
+    assert seconds_until_an_idle_connection_ends(loss=1.0) == 70  # one interval after the first probe
+
+
 # The test kit
+
+
+@right_since("0.8.0", Reason.RESTORED_BEHAVIOUR, raises=TimeoutError)
+def test_a_test_may_end_while_stop_cannot_reach_its_database():
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(b"open")
+
+        async def stop(self):
+            await asyncio.wait_for(ask("database", b"save"), 2)
+
+    with ServiceNetwork(Shop) as net:
+        net.link(net.host("database"), net.node, loss=1.0)
+        assert net.run(ask("shop"), on=net.pod("blue")) == b"open"
 
 
 def test_a_bug_in_stop_fails_a_test():

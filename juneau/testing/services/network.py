@@ -70,7 +70,8 @@ class ServiceNetwork(Network):
     """A network with nodes on which services run, and with Pods in VPCs.
 
     `run` raises the error of a handler, a start or a `stop` at once, except for those in `may_raise`. There,
-    `TimeoutError` allows a start that hangs. `options` are the arguments of `Network`.
+    `TimeoutError` allows a start that hangs. When the network closes, an OSError or a timeout of `stop` is
+    only logged. `options` are the arguments of `Network`.
 
     Pods reach a service by its name. For a program without a class, that is the name of its function or file,
     or `app` for an application object. Only services reach the hosts that `host` adds.
@@ -121,6 +122,7 @@ class ServiceNetwork(Network):
         self.nodes: dict[str, Node] = {}
         """The hosts on which the services run, by name."""
         self._may_raise = may_raise
+        self._is_closing = False
         with contextlib.ExitStack() as self._undo:
             self.state_dir = self._make_state_dir(state_dir)
             """The `state_dir` of the services on the first node. The default is temporary."""
@@ -569,6 +571,7 @@ class ServiceNetwork(Network):
     def close(self) -> None:
         if self.loop.is_closed():
             return
+        self._is_closing = True
         try:
             self._cancel_faults()
             for node in self.nodes.values():
@@ -603,7 +606,27 @@ class _ErrorFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno < logging.ERROR or not self._network._is_on_node():
             return True
+
+        # A test may end during a partition, or after a database's crash. Then `stop` cannot save its data.
+        error = sys.exc_info()[1]
+        is_of_final_stop = self._network._is_closing and record.name == life_cycle.log.name
+        if is_of_final_stop and _is_io_error(error):
+            return True
+
         text = record.getMessage().partition("\n")[0]
-        return not self._network.on_error(
-            sys.exc_info()[1], text, of_handler=record.name != service_host.log.name
-        )
+        return not self._network.on_error(error, text, of_handler=record.name != service_host.log.name)
+
+
+def _is_io_error(error: BaseException | None) -> bool:
+    """Return whether this is an OSError, which includes a timeout, or stands for one."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_io_error, error.exceptions))
+    if isinstance(error, OSError):
+        return True
+    if error is None:
+        return False
+
+    # Clients such as redis and httpx raise a class of their own when they catch an OSError. A built-in class
+    # in that place, such as NameError, is a bug of the `except` block.
+    is_builtin = type(error).__module__ == "builtins"
+    return not is_builtin and _is_io_error(error.__cause__ or error.__context__)
