@@ -18,6 +18,8 @@ ADAPT = f"is missing in Python {sys.version.split()[0]}: adapt juneau/netstack/a
 OURS = {"_gathered", "_pieces", "_pieces_bytes", "_take", "_held", "_handler", "_handler_done", "_lost_by"}
 OURS |= {
     "_end",
+    "_end_yield",
+    "_is_yielding",
     "_driver",
     "_info",
     "_options",
