@@ -153,7 +153,9 @@ class Neighbours(Feature[tuple[int, int]]):
     def cause(self, packet: TracedPacket) -> Cause | None:
         if packet.predicted.counter is PlaneCounter.DROP_UNKNOWN_NIC:
             return not_connected(packet.view, packet.pod)
-        return _missing_pod(packet) if packet.predicted.counter in _NO_POD else None
+        if packet.predicted.counter in _NO_POD or packet.ends_at_snat_address:
+            return _missing_pod(packet)
+        return None
 
 
 def _neighbour(cluster: Lookup, subnet: Subnet, address: IPv4Address) -> Neighbour | None:

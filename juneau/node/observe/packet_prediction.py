@@ -171,6 +171,9 @@ def _outcome(
     drops` counter that the packet would increment, such as `bpf.no_route`.
     """
     cause = _cause(packet, features)
+    if packet.ends_at_snat_address:
+        return "dropped", cause, ""  # the other node counts it
+
     counter = packet.predicted.counter
     if cause and cause.reason is Reason.ISOLATED:
         counter = PlaneCounter.DROP_POLICY_INGRESS

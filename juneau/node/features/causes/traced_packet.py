@@ -65,3 +65,10 @@ class TracedPacket:
         """
         if self.pod_address and predicted.cluster_ip == probe.dst:
             self.service = view.services.get(self.pod_address[0].service)
+
+    @property
+    def ends_at_snat_address(self) -> bool:
+        """Whether this node sends the packet to the SNAT address of another, which accepts only replies."""
+        if self.far is None or self.predicted.counter.is_drop:
+            return False
+        return self.probe.dst in self.view.sources_elsewhere.get(self.far.vpc, ())
