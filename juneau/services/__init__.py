@@ -12,8 +12,10 @@ Start reading at `framework`, which has the base classes. `load` imports service
 from typing import TYPE_CHECKING, Any
 
 from juneau.deprecated import forward
+from juneau.model.cluster import Subnet, Vpc
 from juneau.model.ids import Protocol
 from juneau.model.pod_identity import PodIdentity
+from juneau.services.calling_pod import pod_of
 from juneau.services.framework import (
     FunctionService,
     Listener,
@@ -68,15 +70,18 @@ __all__ = [
     "ServiceSettings",
     "Status",
     "StreamHandler",
+    "Subnet",
     "TcpLimits",
     "TenantStack",
     "UdpLimits",
     "VipMaps",
     "VirtualService",
+    "Vpc",
     "VpcService",
     "get_readiness",
     "load_service",
     "load_services",
+    "pod_of",
     "shared",
 ]
 

@@ -62,21 +62,27 @@ _FAILURE_HEADERS: Final = (
 
 
 class _Caller(NamedTuple):
-    """What the lookup says about an address. Both fields are None for an unknown caller."""
+    """What the lookup says about an address. All fields are None for an unknown caller."""
 
     pod: PodIdentity | None = None
     vpc: str | None = None
+    storage_key: str | None = None
 
     def added_to(self, state: _Message) -> _Message:
         """Return a copy, because a server may give all requests the same dictionary. An application that has
         its own "vpc" there keeps it.
         """
-        return {**self._asdict(), **state}
+        added = self._asdict()
+        if self.pod is not None and self.storage_key is None:
+            # The node runs a release before 0.8.0. All its tenants would share the key None.
+            del added["storage_key"]
+        return {**added, **state}
 
 
 class AsgiCallerMiddleware:
     """Sets `scope["state"]["pod"]` of each HTTP request and WebSocket to a `PodIdentity`, and
-    `scope["state"]["vpc"]` to the name of its VPC. Both are None for an unknown caller.
+    `scope["state"]["vpc"]` and `"storage_key"` to the name and the key of its VPC. All are None for an
+    unknown caller.
 
     If the lookup fails, the client gets 503, and `app` is not called. Under a worker, it changes nothing.
     `lookup` is the URL of the caller lookup. The server must run on asyncio.
@@ -117,8 +123,8 @@ class AsgiCallerMiddleware:
 
 
 class WsgiCallerMiddleware:
-    """Sets `environ["asgi.scope"]["state"]["pod"]` of each request to a `PodIdentity`, and `"vpc"` beside it
-    to the name of its VPC. Both are None for an unknown caller.
+    """Sets `environ["asgi.scope"]["state"]["pod"]` of each request to a `PodIdentity`, and `"vpc"` and
+    `"storage_key"` beside it to the name and the key of its VPC. All are None for an unknown caller.
 
     If the lookup fails, the client gets 503, and `app` is not called. Under a worker, it changes nothing.
     `lookup` is the URL of the caller lookup.
@@ -162,9 +168,9 @@ class WsgiCallerMiddleware:
 def with_caller(handle: _Handler, *, lookup: str = LOOKUP_URL) -> _Handler:
     """Wrap an `async def handle(reader, writer)` for `asyncio.start_server`.
 
-    `writer.get_extra_info("pod")` then returns a `PodIdentity`, and `writer.get_extra_info("vpc")` the name
-    of its VPC. Both are None for an unknown caller. As under a worker, the connection is closed when `handle`
-    returns, and reset when it raises. If the lookup fails, it is reset, and `handle` is not called.
+    `writer.get_extra_info("pod")` then returns a `PodIdentity`, and "vpc" and "storage_key" the name and the
+    key of its VPC. All are None for an unknown caller. As under a worker, the connection is closed when
+    `handle` returns, and reset when it raises. If the lookup fails, it is reset, and `handle` is not called.
 
     Under a worker, it changes nothing. `lookup` and the cache are those of `AsgiCallerMiddleware`.
     """
@@ -411,4 +417,8 @@ def _parse(body: bytes, address: IPv4Address) -> tuple[_Caller, float]:
         raise TypeError("a name is not a string")
     vpc, namespace, name, uid, service_account, node = names
     pod = PodIdentity(namespace, name, uid, service_account, node, dict(found["labels"]))
-    return _Caller(pod, vpc), float(found["maxAge"])
+
+    storage_key = found.get("storageKey")
+    if not isinstance(storage_key, str | None):
+        raise TypeError("the storage key is not a string")
+    return _Caller(pod, vpc, storage_key), float(found["maxAge"])

@@ -13,8 +13,10 @@ Subnets that are created or deleted later.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import re
+import typing
 import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -24,7 +26,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from ssl import SSLContext
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 
 from juneau.deprecated import adapters
 from juneau.deprecated.members import old_argument, old_calls, take_old
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
     from juneau.model.virtual_service_settings import ServiceSettings
 
 _T = TypeVar("_T")
+_Settings_co = TypeVar("_Settings_co", covariant=True)
 
 FIRST_FOREIGN_ID: Final = 1000
 """The lowest `service_id` that a third-party service gets by default. Smaller ids belong to the built-in
@@ -56,7 +59,9 @@ services, see `juneau.model.ids.ServiceId`.
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """One port of a service, with either a handler or a protocol factory."""
+    """One port of a service, with either a handler or a protocol factory. A TCP port with neither serves the
+    application of a `VpcService`.
+    """
 
     proto: Protocol
     port: int
@@ -136,8 +141,11 @@ class CannotRun(RuntimeError):
 
 
 SHARED_APP: Final = (
-    "share one application object, and so its state (name a function that returns a new one: it is called"
-    " once for each VPC)"
+    "share one application object, and so its state (write `class Shop(VpcService, app=app)`, which gives each"
+    " request its VPC's object: see docs/services/web-applications.md)"
+)
+NAME_OF_BUILT_IN: Final = (
+    "{!r} is the name of a built-in service (rename your file, or set `name` in a class)"
 )
 USE_DAEMONSET: Final = "run it as a DaemonSet, see docs/services/existing-servers.md"
 """The remedy that ends the error message for a third-party server that cannot run in a worker, the process in
@@ -208,6 +216,13 @@ def _assigned_context(service: VirtualService) -> ServiceContext:
             " from `start` on, not in `__init__`)"
         )
     return context
+
+
+class _HasSettings(typing.Protocol[_Settings_co]):
+    """Lets a type checker take the result of `settings_of` from a subclass's `settings_class`."""
+
+    @property
+    def settings_class(self) -> type[_Settings_co]: ...
 
 
 class VirtualService:
@@ -345,6 +360,10 @@ class VirtualService:
             tenant = _first_tenant(tenant, self._juneau_context.view())
         return self._juneau_context.metrics.of(tenant, self.name)
 
+    @overload
+    def settings_of(self: _HasSettings[_T], tenant: TenantId | Vpc) -> _T: ...
+    @overload
+    def settings_of(self, tenant: TenantId | Vpc) -> Any: ...
     def settings_of(self, tenant: TenantId | Vpc) -> Any:
         """Return the settings for Pods of this Subnet, as an instance of `settings_class`. For a VPC, such as
         `self.vpc`, they are its own, without those of its Subnets.
@@ -431,7 +450,7 @@ class VirtualService:
         fills, and TCP flow control stops the client.
 
         `writer.get_extra_info` has `pod`, `tenant` (with `vpc_id` and `subnet_id`), `vpc`, `subnet`,
-        `service` and `peername`.
+        `storage_key`, `service` and `peername`.
         """
         raise NotImplementedError(f"service {self.name}: no handle_tcp for its tcp_ports")
 
@@ -440,8 +459,8 @@ class VirtualService:
 
         The method may be `async`. A synchronous one blocks the event loop, so it must be quick.
 
-        `request` has `payload`, `pod`, `tenant`, `vpc`, `subnet`, `port`, `client_ip` and `client_port`.
-        `responder.write_response(payload)` sends a response.
+        `request` has `payload`, `pod`, `tenant`, `vpc`, `subnet`, `storage_key`, `port`, `client_ip` and
+        `client_port`. `responder.write_response(payload)` sends a response.
         """
         raise NotImplementedError(f"service {self.name}: no handle_udp for its udp_ports")
 
@@ -479,6 +498,13 @@ def _no_vpc(service: VirtualService) -> Vpc:
     )
 
 
+def _mixin_takes_app(cls: type[VpcService]) -> bool:
+    """Return whether a base class after ours has its own class keyword `app`."""
+    later_bases = cls.__mro__[cls.__mro__.index(VpcService) + 1 : -1]
+    hooks = [base.__init_subclass__ for base in later_bases if "__init_subclass__" in vars(base)]
+    return any("app" in inspect.signature(hook).parameters for hook in hooks)
+
+
 class VpcService(VirtualService):
     """A service with one object for each VPC on a node, so that its attributes belong to that VPC alone.
 
@@ -493,6 +519,14 @@ class VpcService(VirtualService):
     constructor.
 
     With several workers, the object of a VPC is in exactly one of them.
+
+    With the class keyword `app`, the service is a web application:
+
+        class Flags(VpcService, app=app): ...
+
+    `app` is an ASGI, WSGI or aiohttp application, or a function without arguments that returns one. It starts
+    once for the worker, and each request carries its VPC's object as `service`. It answers at each TCP port
+    that has no handler, by default 8000, or 8080 for aiohttp. It connects only to the node's network.
     """
 
     state_per_vpc = True
@@ -503,6 +537,24 @@ class VpcService(VirtualService):
     too.
     """
     _juneau_constructed: Mapping[str, object] = MappingProxyType({})
+    _juneau_app: Callable[..., object] | None = None
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        if "app" in kwargs and not _mixin_takes_app(cls):
+            app = kwargs.pop("app")
+            if not callable(app):
+                raise TypeError(
+                    f"{cls.__name__}: app is {app!r:.80}, allowed a web application, or a function that"
+                    " returns one"
+                )
+            cls._juneau_app = staticmethod(app)
+        super().__init_subclass__(**kwargs)
+
+        if cls._juneau_app is not None:
+            # An application's clients and pools serve all VPCs, and know a Pod only by its address.
+            if cls._juneau_connects_to_pods:
+                raise TypeError(f"{cls.__name__}: with `app`, sockets reach no Pod (omit connects_to_pods)")
+            cls._juneau_connects_to_pods = False
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         _record_constructed(cls)

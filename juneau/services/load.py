@@ -18,10 +18,11 @@ from typing import Any, Final, NamedTuple
 from juneau.base import package_env
 from juneau.deprecated import adapters
 from juneau.deprecated.members import old_calls
-from juneau.services import isolation
+from juneau.services import isolation, members
 from juneau.services import references as _references
 from juneau.services.framework import (
     HANDLER_OFFSET,
+    NAME_OF_BUILT_IN,
     CannotRun,
     FunctionService,
     VirtualService,
@@ -73,6 +74,8 @@ def load_services(references: Sequence[str] = (), *, installed: bool = True) -> 
         services = [_load_point(point) for point in found.values()]
         named = [_load_named(reference) for reference in references]
     for reference, service in zip(references, named, strict=True):
+        if service.name in found and _is_own(found[service.name]):
+            raise LoadError(f"load {reference}: {NAME_OF_BUILT_IN.format(service.name)}")
         if service.name in found:
             raise LoadError(
                 f"load {reference}: the service {service.name} is installed already"
@@ -431,6 +434,8 @@ def _make(reference: str, target: Any) -> VirtualService:
             problem += f"; {interfaces.HINT}"
         raise LoadError(f"load {reference}: {problem}")
     for ports, handler in (("tcp_ports", "handle_tcp"), ("udp_ports", "handle_udp")):
+        if ports == "tcp_ports" and members.has_app(target):
+            continue
         is_missing = getattr(target, handler) is getattr(VirtualService, handler)
         if is_missing and getattr(target, ports) and target.listeners is VirtualService.listeners:
             raise LoadError(f"load {reference}: {target.__name__} has {ports}, but no {handler}")

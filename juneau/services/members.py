@@ -19,7 +19,13 @@ from typing import Any, Final
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import Subnet
 from juneau.model.ids import Mac
-from juneau.services.framework import ServiceContext, VirtualService, default_claim, foreign_service_id
+from juneau.services.framework import (
+    ServiceContext,
+    VirtualService,
+    VpcService,
+    default_claim,
+    foreign_service_id,
+)
 from juneau.services.hosting.interfaces import is_async, takes
 
 _MISSING: Final = object()
@@ -36,6 +42,10 @@ def set_context(service: VirtualService, context: ServiceContext) -> None:
     own = inspect.getattr_static(service, "context", _MISSING)
     if own is _MISSING or isinstance(own, ServiceContext):
         service.context = context
+
+
+def has_app(service_class: type[VirtualService]) -> bool:
+    return issubclass(service_class, VpcService) and service_class._juneau_app is not None
 
 
 def id_of(service: VirtualService) -> int:

@@ -37,7 +37,7 @@ class PacketRequest(_RequestFields):
     """One datagram from a Pod to a service."""
 
     _path: object = None  # not a field, because programs unpack a request into five values
-    _place: tuple[str, str] = ("", "")
+    _place: tuple[str, str, str] = ("", "", "")
 
     @property
     def pod(self) -> PodIdentity | None:
@@ -53,6 +53,11 @@ class PacketRequest(_RequestFields):
     def subnet(self) -> str:
         """The name of the sender's Subnet."""
         return self._place[1]
+
+    @property
+    def storage_key(self) -> str:
+        """The key for the data of the sender's VPC. Unlike its name, no later VPC gets it."""
+        return self._place[2]
 
     @property
     def port(self) -> int:
@@ -118,11 +123,12 @@ class DatagramBinding(asyncio.DatagramProtocol):
         self._reporter = reporter
         self._queue = JobQueue(at_once=limits.workers, depth=limits.queue, timeout_s=limits.timeout_s)
         self._transport: Any = None
-        self._place = "", ""
+        self._place = "", "", ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        self._place = transport.get_extra_info("vpc", ""), transport.get_extra_info("subnet", "")
+        info = transport.get_extra_info
+        self._place = info("vpc", ""), info("subnet", ""), info("storage_key", "")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None

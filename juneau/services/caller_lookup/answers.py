@@ -121,6 +121,7 @@ def _found(address: IPv4Address, vpc: Vpc, pod: PodIdentity) -> Answer:
     body = {
         "address": str(address),
         "vpc": vpc.name,
+        "storageKey": vpc.storage_key,
         "namespace": pod.namespace,
         "name": pod.name,
         "uid": pod.uid,
@@ -131,6 +132,7 @@ def _found(address: IPv4Address, vpc: Vpc, pod: PodIdentity) -> Answer:
     }
     names = {
         "Juneau-Vpc": vpc.name,
+        "Juneau-Storage-Key": vpc.storage_key,
         "Juneau-Namespace": pod.namespace,
         "Juneau-Pod": pod.name,
         "Juneau-Pod-Uid": pod.uid,

@@ -13,6 +13,8 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     udp_ports         the UDP ports that a service chooses
     node_udp_sockets  their sockets in the node's network
     apps              services made of a web application, a factory, or a function that runs a server
+    worker_app, wsgi_pool   the application of a `VpcService`, which runs once for all VPCs
+    vpc_in_log        names the VPC in access lines and errors
     blocking_main     runs `def main(): asyncio.run(…)` as a task
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers
     wsgi              runs WSGI applications
@@ -39,6 +41,7 @@ What is patched, and when:
 - Only while a blocking function runs, and only for that function: whatever makes or runs an event loop,
   `signal.signal`, and the entry points of uvicorn and of the servers that we refuse (`blocking_main`,
   `apps`).
+- When a server opens, for good: a filter on the loggers of web servers (`vpc_in_log`).
 - For one object: uvicorn's server and its protocols (`web_servers`).
 
 The patches of sockets and libraries act only in code that belongs to a service, which a context variable

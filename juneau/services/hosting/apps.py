@@ -106,9 +106,7 @@ class ProgramService(FunctionService):
 
     async def serve(self, vpc: Vpc) -> None:
         try:
-            result = await blocking_main.call(self._handle, _REPLACED)
-            if inspect.iscoroutine(result) or asyncio.isfuture(result):
-                result = await result
+            result = await call_program(self._handle)
         except Exception as error:
             if takes_any_number(self._handle):  # it may be a decorator that hides the real signature
                 error.add_note(f"It was called without arguments ({HINT}).")
@@ -120,6 +118,14 @@ class ProgramService(FunctionService):
             await serve_app(app, self._port)
         elif self._port is not None:
             raise CannotRun(f"it returns {type(result).__name__}, not a web application (omit --tcp)")
+
+
+async def call_program(function: Callable[[], object]) -> object:
+    """Call a function without arguments, async or blocking, and return its result."""
+    result = await blocking_main.call(function, _REPLACED)
+    if inspect.iscoroutine(result) or asyncio.isfuture(result):
+        return await result
+    return result
 
 
 def warning_of(service: VirtualService) -> str:

@@ -26,6 +26,7 @@ from juneau.netstack.aio.server import ProtocolFactory
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.framework import USE_ASYNCIO, CannotRun, Listener
+from juneau.services.hosting import vpc_in_log
 from juneau.services.hosting.node_udp_sockets import NodeSockets
 from juneau.services.hosting.open_transports import OpenTransports
 from juneau.services.hosting.pod_connections import reserve_for_its_vpc
@@ -165,6 +166,7 @@ class OpenServers(Scope):
 
     def on_server(self, factory: ProtocolFactory) -> ProtocolFactory:
         self.binder.serves(factory)
+        vpc_in_log.add_to_web_servers()
         return with_pod_state(factory)
 
     def extra_info(self, route: Route) -> Mapping[str, object]:

@@ -9,6 +9,8 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from juneau.services.hosting import vpc_in_log
+
 
 def separate(*names: str) -> None:
     """Detach the loggers with these names from the root logger: give them its current handlers, fix their
@@ -22,6 +24,9 @@ def separate(*names: str) -> None:
         logger.propagate = False
         logger.setLevel(logger.getEffectiveLevel())
     keep_enabled(*names)
+
+    for handler in logging.root.handlers:
+        vpc_in_log.add_to_errors(handler)
 
 
 def keep_enabled(*names: str) -> None:

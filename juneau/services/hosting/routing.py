@@ -220,15 +220,21 @@ class Router:
             log.warning("service %s: %s", self._service.name, problem)
 
     def extra(self, route: Route) -> dict[str, object]:
-        """Return the `tenant`, `service`, `vpc` and `subnet` that `get_extra_info` reports for a connection
-        that the service opens to a client. Raises OSError if the client's Subnet is gone.
+        """Return what `get_extra_info` reports of the tenant, for a connection that the service opens to a
+        client. Raises OSError if the client's Subnet is gone.
         """
         view = self._service.view
         name = self._service.name
         subnet = view.subnet_at(self.vpc.name, IPv4Address(route.host))
         if subnet is None:  # it was deleted after the route was found
             raise OSError(errno.EHOSTUNREACH, f"reach {route.host}: its Subnet is gone")
-        return {"tenant": view.tenant(subnet), "service": name, "vpc": self.vpc.name, "subnet": subnet.name}
+        return {
+            "tenant": view.tenant(subnet),
+            "service": name,
+            "vpc": self.vpc.name,
+            "subnet": subnet.name,
+            "storage_key": self.vpc.storage_key,
+        }
 
     def _addresses(self, subnet: Subnet | None) -> list[IPv4Address]:
         in_subnet = None if subnet is None else members.address_of(self._service, subnet)

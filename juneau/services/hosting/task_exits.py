@@ -1,15 +1,25 @@
-"""Keeps SystemExit and KeyboardInterrupt of one task from ending the process."""
+"""Keeps SystemExit and KeyboardInterrupt of one task from ending the process, and logs the errors of a
+start's tasks.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import weakref
 from collections.abc import Coroutine
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from juneau.services.hosting import own_tasks
 from juneau.services.tcp_handler_runner import SERVE_CODE
+from juneau.sockets.scope import current, in_start
+
+log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+
+_AWAITED_WITHIN_S: Final = 1.0
 
 
 class TaskExit(Exception):
@@ -34,9 +44,38 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
             wrapper: Any = _contained(_Unstarted((coro,)))
             wrapper.__qualname__ = getattr(coro, "__qualname__", "coroutine")
             coro = wrapper
-        return asyncio.Task(coro, loop=loop, **options)
+
+        task = asyncio.Task(coro, loop=loop, **options)
+        if is_wrapped and in_start.get():
+            task.add_done_callback(_on_task_of_start_done)
+        return task
 
     loop.set_task_factory(factory)  # type: ignore[arg-type]
+
+
+def _on_task_of_start_done(task: asyncio.Task[object]) -> None:
+    # asyncio logs an error only when its task is freed, and a service keeps its tasks in attributes.
+    if _unretrieved_error(task) is not None:
+        task.get_loop().call_later(_AWAITED_WITHIN_S, _log_unless_awaited, weakref.ref(task))
+
+
+def _log_unless_awaited(reference: weakref.ref[asyncio.Task[object]]) -> None:
+    task = reference()
+    if task is None or _unretrieved_error(task) is None:
+        return
+
+    router = getattr(current.get(), "router", None)
+    place = "" if router is None else f" in VPC {router.vpc.name}"
+    log.warning(
+        "the task %s of a start has failed%s (run lasting work in `serve`, which is restarted)",
+        *(own_tasks.function_name(task), place),
+        exc_info=_unretrieved_error(task),
+    )
+
+
+def _unretrieved_error(task: asyncio.Task[object]) -> BaseException | None:
+    """Unlike `task.exception()`, this does not count as a retrieval, so asyncio still reports the error."""
+    return task._exception if task._log_traceback else None
 
 
 class _Unstarted(list[Coroutine[object, object, _T]]):

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from contextvars import Context, copy_context
+from functools import cache, partial
 from typing import TYPE_CHECKING, cast
 
 from juneau.netstack.aio.server import ProtocolFactory
 
 if TYPE_CHECKING:
     import uvicorn
+    from aiohttp import web
     from uvicorn.protocols.http.h11_impl import H11Protocol
 
 
@@ -86,25 +90,83 @@ def with_pod_state(factory: ProtocolFactory) -> ProtocolFactory:
     if not _is_of_uvicorn(factory):
         return factory
 
-    def make() -> H11Protocol:
-        protocol = cast("H11Protocol", factory())  # the other protocols have the same attributes
-        if hasattr(protocol, "app_state"):  # old versions have no lifespan state
-            protocol.app_state = _ConnectionState(protocol)
-        return protocol
+    # The other protocols have the same attributes.
+    return lambda: attach_caller(cast("H11Protocol", factory()))
 
-    return make
+
+def attach_caller(protocol: H11Protocol, **further_state: object) -> H11Protocol:
+    """Let the requests of a new connection of uvicorn have their caller, and run in its VPC's scope."""
+    if hasattr(protocol, "app_state"):  # old versions have no lifespan state
+        protocol.app_state = _ConnectionState(protocol, further_state)
+
+    config = getattr(protocol, "config", None)  # a program may bring its own protocol
+    loses_context = _always_empties_context() or getattr(config, "reset_contextvars", False)
+    if loses_context and hasattr(protocol, "app"):
+        protocol.app = partial(_call_in_context, copy_context(), protocol.app)
+    return protocol
+
+
+@cache
+def _always_empties_context() -> bool:
+    """Return whether this version of uvicorn starts each request without context variables."""
+    import uvicorn
+
+    major, minor = map(int, uvicorn.__version__.split(".")[:2])
+    return (0, 39) <= (major, minor) < (0, 45)
+
+
+async def _call_in_context(context: Context, app: Callable[..., Awaitable[object]], *args: object) -> object:
+    for variable, value in context.items():
+        variable.set(value)
+    return await app(*args)
 
 
 class _ConnectionState(dict[str, object]):
     """The lifespan state for one connection. uvicorn calls `copy` for each request and WebSocket, and that
-    copy also has the calling Pod under "pod", and the name of its VPC under "vpc".
+    copy also has the calling Pod under "pod", and its VPC's name and key under "vpc" and "storage_key".
     """
 
-    def __init__(self, protocol: H11Protocol) -> None:
+    def __init__(self, protocol: H11Protocol, further_state: dict[str, object]) -> None:
         super().__init__(protocol.app_state)
         self._protocol = protocol
         self._lifespan = protocol.app_state
+        self._further_state = further_state
 
     def copy(self) -> dict[str, object]:
         info = self._protocol.transport.get_extra_info
-        return {"pod": info("pod"), "vpc": info("vpc"), **self._lifespan}
+        return {
+            "pod": info("pod"),
+            "vpc": info("vpc"),
+            "storage_key": info("storage_key"),
+            **self._lifespan,
+            **self._further_state,
+        }
+
+
+def has_raised(lifespan: object) -> bool:
+    """Return whether the application has raised in a lifespan of uvicorn."""
+    attributes = vars(lifespan)
+    return bool(attributes.get("error_occurred") or attributes.get("error_occured"))  # so spelt up to 0.40
+
+
+def copy_aiohttp_server(server: web.Server, request_factory: Callable[..., web.BaseRequest]) -> web.Server:
+    """Return a server with the same application and options, but with connections of its own."""
+    return type(server)(
+        server.request_handler,
+        request_factory=request_factory,
+        handler_cancellation=server.handler_cancellation,
+        **server._kwargs,
+    )
+
+
+def store_in_request(request: web.BaseRequest, **values: object) -> None:
+    """Like `request.update`, which would warn the application's author of our keys, because they are text."""
+    request._state.update(values.items())
+
+
+def detach_from_closed_loop(app: web.Application) -> None:
+    """Let an aiohttp application start again, if the event loop of its last start is closed."""
+    if app._loop is not None and app._loop.is_closed():
+        app._loop = None
+    for subapp in app._subapps:
+        detach_from_closed_loop(subapp)

@@ -39,6 +39,7 @@ from wsgiref.types import WSGIApplication
 from juneau.services.framework import CannotRun
 from juneau.services.hosting.vpc_threads import Threads
 from juneau.services.hosting.web_servers import has_client_left
+from juneau.services.hosting.wsgi_pool import WsgiPool
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -74,11 +75,11 @@ class ClientLeft(ConnectionResetError):
 
 
 class Wsgi:
-    """An ASGI application that runs a WSGI application in threads of its own. Make one for each VPC, and
-    close it.
+    """An ASGI application that runs a WSGI application in threads: those of `pool`, or else its own, which
+    are for one VPC. Close it after use.
     """
 
-    def __init__(self, app: WSGIApplication) -> None:
+    def __init__(self, app: WSGIApplication, pool: WsgiPool | None = None) -> None:
         """Wrap the application. Raise CannotRun if JUNEAU_WSGI_HEADER_MAP is set to anything but "drop" or
         "dangerous".
         """
@@ -87,7 +88,7 @@ class Wsgi:
             raise CannotRun(f"the variable {HEADER_MAP} is {header_map!r}, allowed drop or dangerous")
         self._admits_underscores = header_map == "dangerous"
         self.juneau_wraps = app
-        self._threads = Threads()
+        self._threads = Threads() if pool is None else pool
 
     def close(self) -> None:
         self._threads.close()

@@ -106,7 +106,8 @@ def protocol_class() -> type[asyncio.Protocol]:
             is_early = self.cycle.response_complete and self.cycle.more_body
             if is_early and not self._has_eof and not self.transport.is_closing():
                 self._is_lingering = True
-                self.transport.write_eof()
+                if self.transport.can_write_eof():  # TLS has no half-close
+                    self.transport.write_eof()
             else:
                 self.transport.close()
 
@@ -115,7 +116,7 @@ def protocol_class() -> type[asyncio.Protocol]:
             request, as `nc -N` does.
             """
             self._has_eof = True
-            return self._owes_response()
+            return self._owes_response() and self.transport.can_write_eof()
 
         def on_response_complete(self) -> None:
             super().on_response_complete()  # this begins the next pipelined request

@@ -119,8 +119,8 @@ class HostedService:
         if self.objects is None:
             return False  # its `start` has not been called
 
-        # A `VpcService` needs a start only for its shared members, and only once it is in a Subnet.
-        return not (self.objects.shared_members and self.subnets)
+        # A `VpcService` needs a start only for what its objects share, and only once it is in a Subnet.
+        return not (self.objects.has_shared_part and self.subnets)
 
     @property
     def needs_update(self) -> bool:
@@ -267,12 +267,13 @@ class HostedService:
         for vpc in sorted(vpcs_without_address):
             self._leave(vpc)
 
-        # Shared members, such as a pool, are open only while some VPC has the service.
-        if self.objects is not None and self.objects.shared_members:
-            if not self.subnets:
-                self._leave(ALL_VPCS)
-            elif ALL_VPCS not in self.cycles:
+        # Shared members, such as a pool, are open only while some VPC has the service. But an application
+        # lasts as long as the worker, because some cannot start twice.
+        if self.objects is not None and self.objects.has_shared_part:
+            if self.subnets and ALL_VPCS not in self.cycles:
                 self._start_for_worker(partial(SharedMembers, self.objects))
+            elif not self.subnets and not self.objects.has_app:
+                self._leave(ALL_VPCS)
 
         # The service starts in a VPC only after its worker-wide part is running.
         if self.is_running and self._has_vpc_cycles:

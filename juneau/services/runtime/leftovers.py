@@ -143,6 +143,20 @@ class Leftovers:
         if transports:  # a library may reconnect when it loses its connection
             await own_tasks.cancel(own_tasks.of_scope(self.servers))
 
+    async def free_beside_app(self, uncertain_tasks: list[asyncio.Task[Any]], *, has_failed: bool) -> None:
+        """Cancel the scope's tasks, and end those of its transports and of `uncertain_tasks` that are not in
+        use. Unlike `free_all`, spare the tasks that start meanwhile: the application's pools go on working.
+        """
+        await own_tasks.cancel(own_tasks.of_scope(self.servers))
+
+        candidates: list[_Resource] = [*uncertain_tasks, *self.servers.transports]
+        if candidates:
+            self._sweeper.discarded.append(self._discarded)
+        self._discarded = None
+        await self._sweeper.free(candidates, has_failed=has_failed)
+        if has_failed:
+            await self.free_unused()
+
     async def free_unused(self) -> None:
         """After a failure of code that may have started tasks for other VPCs, free what is not in use."""
         self._of_failures = self._note_repeated()

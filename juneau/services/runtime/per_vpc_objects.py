@@ -1,4 +1,4 @@
-"""What the life cycles of a `VpcService` run: its `@shared` members, and an object in each VPC."""
+"""What the life cycles of a `VpcService` run: what the VPCs share, and an object in each VPC."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any, Final
 from juneau.model.cluster import Vpc
 from juneau.services import members
 from juneau.services.framework import ServiceContext, VpcService
-from juneau.services.hosting import own_tasks
+from juneau.services.hosting import own_tasks, worker_app
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import STOP_GRACE_S
 from juneau.services.runtime import life_cycle
@@ -50,6 +50,9 @@ class VpcObjects:
         self.shared_members = shared_members_of(type(template))
         self.shared_values: dict[str, object] = {}
         self.shared_scope: OpenServers | None = None
+        self.has_app = members.has_app(type(template))
+        self.has_shared_part = self.has_app or bool(self.shared_members)
+        self.make_site: worker_app.SiteFactory | None = None  # set while the application runs
         self.running: dict[str, VpcService] = {}
         """The object of each VPC that gets `view_changed`, by VPC name."""
         self._assigned_after_init = _assigned_attributes(template)
@@ -110,6 +113,25 @@ class VpcObjects:
             for task in held_by(self.shared_values.values(), self._library_tasks(servers)):
                 own_tasks.move(task, self.shared_scope)
 
+    def adopt_app_tasks(self, servers: OpenServers) -> list[asyncio.Task[Any]]:
+        """Take the tasks that may work for the application out of an object's scope.
+
+        Return those of them that no request has started. Such a task may also belong to a client that only
+        the object has used.
+        """
+        if self.shared_scope is None or not self.has_app:
+            return []
+
+        uncertain = []
+        for task in own_tasks.of_scope(servers):
+            if worker_app.is_of_request(task):
+                if not self._runs_method(task):
+                    own_tasks.move(task, self.shared_scope)
+            elif not self._is_own(task):
+                own_tasks.move(task, self.shared_scope)
+                uncertain.append(task)
+        return uncertain
+
     def report_library_tasks(self, servers: OpenServers, step: str) -> None:
         """Warn of tasks that libraries have left running after the service has stopped in a VPC.
 
@@ -129,12 +151,15 @@ class VpcObjects:
 
     def _is_own(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task runs a method of the service, or a function of its module or of asyncio."""
-        service_class = type(self.template)
-        name_parts = own_tasks.function_name(task).split(".")  # such as ["Shop", "refresh"]
-        if any(base.__name__ in name_parts for base in service_class.__mro__):
+        if self._runs_method(task):
             return True
-        outermost = getattr(sys.modules.get(service_class.__module__), name_parts[0], None)
-        return inspect.isfunction(outermost) or hasattr(asyncio, name_parts[0])
+        outermost = own_tasks.function_name(task).partition(".")[0]
+        module = sys.modules.get(type(self.template).__module__)
+        return inspect.isfunction(getattr(module, outermost, None)) or hasattr(asyncio, outermost)
+
+    def _runs_method(self, task: asyncio.Task[Any]) -> bool:
+        name_parts = own_tasks.function_name(task).split(".")  # such as ["Shop", "refresh"]
+        return any(base.__name__ in name_parts for base in type(self.template).__mro__)
 
 
 def _assigned_attributes(template: VpcService) -> dict[str, object]:
@@ -172,7 +197,7 @@ def _check_copy(value: object, template: VpcService) -> None:
 
 
 class SharedMembers(ForWorker):
-    """Keeps the `@shared` members open."""
+    """Keeps the `@shared` members open, and the application running."""
 
     stop_timeout_s = _STOP_S
 
@@ -196,12 +221,20 @@ class SharedMembers(ForWorker):
                     with as_start():  # as in a service's `start`, new sockets reach no Pod
                         vars(owner)[name] = await opened.enter_async_context(member.open(owner))
 
+                if objects.has_app:
+                    self.step = f"start the application of {owner.name}"
+                    with as_start():
+                        objects.make_site = await opened.enter_async_context(worker_app.running(type(owner)))
+
                 # Publish the resources, for the instances that the VPCs will get.
                 objects.shared_values = {name: vars(owner)[name] for name in objects.shared_members}
                 objects.shared_scope = self.servers
                 await self._run_until_stop(started)
 
-                self.step = f"close the shared members of {owner.name}"
+                if objects.has_app:
+                    self.step = f"stop the application of {owner.name}"
+                else:
+                    self.step = f"close the shared members of {owner.name}"
                 try:
                     await opened.aclose()
                 except Exception:  # noqa: BLE001 - the worker goes on
@@ -210,6 +243,7 @@ class SharedMembers(ForWorker):
     async def release(self, *, has_failed: bool) -> None:
         self._objects.shared_values = {}
         self._objects.shared_scope = None
+        self._objects.make_site = None
         await self.leftovers.free_all(has_failed=has_failed)
 
     def why_slow(self) -> str:
@@ -285,9 +319,15 @@ class ObjectInVpc(Program):
         if not servers.is_closed and self._objects.refresh(service):
             self._objects.running[self._vpc.name] = service
 
+        listeners = list(service.listeners())
+        if self._objects.make_site is not None:
+            site = self._objects.make_site(service)
+            servers.shutdowns.pending[site] = site.drain
+            listeners = site.listeners(listeners)
+
         # Call `started` once a port is open: a declared one now, or else the first that `serve` opens.
         servers.opened = started
-        await asyncio.gather(*map(servers.add, service.listeners()))
+        await asyncio.gather(*map(servers.add, listeners))
         if servers.listeners:
             started()
 
@@ -341,16 +381,20 @@ class ObjectInVpc(Program):
         # If `start` never returned, the shutdown hooks of its web applications have not run yet.
         await self.servers.shutdowns.run()
 
-        # Tasks of `@shared` resources must survive, because other VPCs use them. Warn of other libraries'
-        # tasks only if `stop` had its chance to end them.
+        # Tasks of `@shared` resources and of the application must survive, because other VPCs use them. Warn
+        # of other libraries' tasks only if `stop` had its chance to end them.
         self._objects.adopt_shared_tasks(self.servers)
+        uncertain_tasks = self._objects.adopt_app_tasks(self.servers)
         if self._has_stopped_cleanly:
             self._objects.report_library_tasks(self.servers, f"stop {self._name}")
 
         # A connection that only the ended instance refers to counts as unused, and is closed.
         self.leftovers.discard(self._service)
         self._service = None
-        await self.leftovers.free_all(has_failed=has_failed)
+        if self._objects.has_app:
+            await self.leftovers.free_beside_app(uncertain_tasks, has_failed=has_failed)
+        else:
+            await self.leftovers.free_all(has_failed=has_failed)
 
     def why_slow(self) -> str:
         return super().why_slow() if self._is_in_start else NO_SERVER_YET

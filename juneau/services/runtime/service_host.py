@@ -47,6 +47,7 @@ from juneau.netstack.aio.server import ProtocolFactory
 from juneau.services import members, readiness
 from juneau.services.framework import (
     FIRST_FOREIGN_ID,
+    NAME_OF_BUILT_IN,
     SHARED_APP,
     Listener,
     QuestionError,
@@ -753,7 +754,11 @@ class ServiceHost:
             # Make a third-party service's handlers open their own sockets in this VPC.
             if hosted.is_foreign:
                 scoped_listener = hosted.servers_in(view.vpcs[subnet.vpc]).inside(listener)
-            extra: dict[str, object] = {"vpc": subnet.vpc, "subnet": subnet.name}
+            extra: dict[str, object] = {
+                "vpc": subnet.vpc,
+                "subnet": subnet.name,
+                "storage_key": view.vpcs[subnet.vpc].storage_key,
+            }
             binding = await self._bind(hosted.service, scoped_listener, step.spec, extra)
         except Exception as error:  # noqa: BLE001 - one failing service must not stop the others
             why = str(error) or repr(error)
@@ -926,6 +931,9 @@ def check(services: Sequence[VirtualService]) -> None:
     name_by_id: dict[int, str] = {}
     for service in services:
         if service_by_name.setdefault(service.name, service) is not service:
+            pair = service, service_by_name[service.name]
+            if sum(members.id_of(each) < FIRST_FOREIGN_ID for each in pair) == 1:
+                raise ServiceError(NAME_OF_BUILT_IN.format(service.name))
             raise ServiceError(f"two services have the name {service.name!r} (set `name` in one class)")
 
         service_id = members.id_of(service)
@@ -941,7 +949,7 @@ def check(services: Sequence[VirtualService]) -> None:
         may_open_servers = (
             type(service).serve is not VirtualService.serve or type(service).start is not VirtualService.start
         )
-        if not may_open_servers and not service.listeners():
+        if not (may_open_servers or members.has_app(type(service)) or service.listeners()):
             raise ServiceError(f"service {service.name!r} has no ports (set tcp_ports or udp_ports)")
 
         try:
