@@ -185,7 +185,7 @@ def with_caller(handle: _Handler, *, lookup: str = LOOKUP_URL) -> _Handler:
 
         try:
             caller = await callers.find_async(_caller_address(writer.get_extra_info("peername")))
-            _add_extra_info(writer, caller._asdict())
+            _add_extra_info(writer, caller.added_to({}))
             await handle(reader, writer)
         except _LookupFailed:
             _reset(writer)
@@ -202,6 +202,8 @@ def _add_extra_info(writer: asyncio.StreamWriter, extra: dict[str, Any]) -> None
     """Extend the writer and not its transport: uvloop's is immutable, and `start_tls` replaces it."""
 
     def get_extra_info(name: str, default: Any = None) -> Any:
+        if name == "storage_key" and name not in extra and default is None:
+            raise KeyError("storage_key: the node's caller lookup does not tell it (upgrade juneau to 0.8.0)")
         return extra[name] if name in extra else writer.transport.get_extra_info(name, default)
 
     writer.get_extra_info = get_extra_info  # type: ignore[method-assign]

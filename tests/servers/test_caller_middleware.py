@@ -424,6 +424,19 @@ async def test_an_application_keeps_its_own_state_named_vpc(lookup):
     assert states == [{"pod": pod_at(ANN), "vpc": "own"}]
 
 
+async def test_the_storage_key_is_absent_if_an_older_node_does_not_tell_it(lookup):
+    keys = []
+
+    async def app(scope, receive, send):
+        keys.append(scope["state"].get("storage_key", "absent"))
+
+    lookup.answers[ANN] = (200, answer_about(ANN, storageKey="key-of-blue"))
+    for client in (ANN, BOB, "10.0.0.1"):
+        scope = {"type": "http", "client": (client, 1), "headers": []}
+        await AsgiCallerMiddleware(app, lookup=lookup.url)(scope, None, None)
+    assert keys == ["key-of-blue", "absent", None]
+
+
 # TCP handlers
 
 
@@ -456,6 +469,16 @@ def test_a_handler_gets_the_pod_and_its_vpc_or_is_not_called(call_handler, looku
 
     lookup.answers["127.64.8.2"] = (500, b"")
     with pytest.raises(ConnectionResetError):
+        call_handler(handle, "127.64.8.2")
+
+
+def test_a_handler_gets_the_storage_key_or_fails(call_handler, lookup):
+    async def handle(reader, writer):
+        writer.write(str(writer.get_extra_info("storage_key")).encode())
+
+    lookup.answers["127.64.8.1"] = (200, answer_about("127.64.8.1", storageKey="key-of-blue"))
+    assert call_handler(handle, "127.64.8.1") == "key-of-blue"
+    with pytest.raises(ConnectionResetError):  # the answer of an older node
         call_handler(handle, "127.64.8.2")
 
 

@@ -21,7 +21,7 @@ from juneau.services.caller_lookup import answers, http
 from juneau.services.caller_lookup.answers import PER_BACKEND, PER_CALLING_VPC, Quota
 
 ADDRESS = IPv4Address("240.1.24.9")
-RED = Vpc("red", 2, caller_range=IPv4Network("240.1.16.0/20"))
+RED = Vpc("red", 2, uid="key-of-red", caller_range=IPv4Network("240.1.16.0/20"))
 CLIENT = PodIdentity("shop", "client", "uid-1", "robot", "node1", {"app": "shop"})
 BACKEND = PodIdentity("platform", "web", "uid-2", "default", "node1")
 GET = f"GET /v1/callers/{ADDRESS} HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -78,6 +78,7 @@ async def test_the_answer_names_the_pod_in_json_and_in_headers():
     assert body == {
         "address": "240.1.24.9",
         "vpc": "red",
+        "storageKey": "key-of-red",
         "namespace": "shop",
         "name": "client",
         "uid": "uid-1",
@@ -88,6 +89,7 @@ async def test_the_answer_names_the_pod_in_json_and_in_headers():
     }
     assert {name: value for name, value in headers.items() if not name.startswith("content-")} == {
         "juneau-vpc": "red",
+        "juneau-storage-key": "key-of-red",
         "juneau-namespace": "shop",
         "juneau-pod": "client",
         "juneau-pod-uid": "uid-1",
@@ -108,7 +110,7 @@ def test_labels_stay_text_and_the_headers_fit_the_buffer_of_nginx(labels):
     lookup = Lookup(replace(CLIENT, labels=labels))
     _, headers, body = asyncio.run(lookup.ask())
     assert body["labels"] == labels
-    assert len(headers) == 11
+    assert len(headers) == 12
     assert lookup.written.index(b"\r\n\r\n") < 4096
     is_omitted = headers["juneau-labels-omitted"] == "true"
     assert dict(parse_qsl(headers["juneau-labels"], keep_blank_values=True)) == ({} if is_omitted else labels)
