@@ -15,6 +15,7 @@ from juneau.cli.terminal_output import FAILED, USAGE, fail, handled
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 _PLACES: Final = Path(__file__).with_name("template"), Path(__file__).parents[2] / "examples" / "tally"
 """The template's directory in an installed package, and in a clone. Its service is called `tally`."""
+_WEB_PLACES: Final = tuple(place.with_name(f"{place.name}-web") for place in _PLACES)
 
 
 def register(app: typer.Typer) -> None:
@@ -24,18 +25,26 @@ def register(app: typer.Typer) -> None:
 @handled
 def new_service(
     name: Annotated[str, typer.Argument(help="Name of the service: lower-case letters, digits and '-'.")],
+    web: Annotated[
+        bool, typer.Option("--web", help="Write a FastAPI application, not a TCP handler.")
+    ] = False,
 ) -> None:
     """Create a directory NAME with a service, its settings, its tests and two VPCs to try it in."""
+    from juneau.services.load import built_in
+
     module = name.replace("-", "_")
     if not _NAME.fullmatch(name) or len(name) > 40:
         fail(f"new-service {name}: use lower-case letters and digits, and '-' between them", USAGE)
     if keyword.iskeyword(module) or find_spec(module) is not None:
         fail(f"new-service {name}: Python has a module {module} already (choose another name)", USAGE)
-    if name in ("dns", "service", "virtual-service"):
+    if name in built_in().names:
+        fail(f"new-service {name}: a built-in service has this name (choose another one)", USAGE)
+    if name in ("service", "virtual-service"):
         fail(f"new-service {name}: juneau uses this name (choose another one)", USAGE)
     directory = Path(name)
     names = _names(name, module)
-    template = next(place for place in _PLACES if place.is_dir())
+    places = _WEB_PLACES if web else _PLACES
+    template = next(place for place in places if place.is_dir())
     pattern = re.compile("|".join(map(re.escape, names)))
     try:
         directory.mkdir()

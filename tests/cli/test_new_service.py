@@ -38,6 +38,7 @@ def test_the_package_passes_its_tests_whatever_the_name(tmp_path: Path, monkeypa
         ("json", "Python has a module json"),
         ("pydantic", "Python has a module pydantic"),
         ("virtual-service", "juneau uses this name"),
+        ("proxy", "a built-in service has this name"),
         ("here", "the directory here exists already"),
     ],
 )

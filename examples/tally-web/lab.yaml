@@ -1,0 +1,48 @@
+# Two VPCs with the same addresses, and a Pod in each.
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Vpc
+metadata:
+  name: blue
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Subnet
+metadata:
+  name: blue
+spec:
+  vpc: blue
+  cidr: 10.80.0.0/24
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: blue
+  annotations:
+    juneau.loutres.me/subnet: blue
+spec:
+  containers: [{name: main, image: debian, command: [sleep, infinity]}]
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Vpc
+metadata:
+  name: green
+spec:
+  virtualServices:
+    tally:
+      step: 10
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Subnet
+metadata:
+  name: green
+spec:
+  vpc: green
+  cidr: 10.80.0.0/24
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: green
+  annotations:
+    juneau.loutres.me/subnet: green
+spec:
+  containers: [{name: main, image: debian, command: [sleep, infinity]}]
