@@ -50,11 +50,44 @@ class Greeting(VirtualService):
         writer.close()
         db.close()
 """
+_WEB_MODULE: Final = """
+import juneau
+from juneau.services import ServiceSettings, VpcService
+
+startups = []
+
+async def app(scope, receive, send):
+    if scope["type"] == "lifespan":
+        startups.append(await receive())
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+        await send({"type": "lifespan.shutdown.complete"})
+        return
+    state = scope["state"]
+    text = f"{state['pod'].name} {state['service'].vpc.name} {state['storage_key']} {len(startups)}"
+    await send({"type": "http.response.start", "status": 200})
+    await send({"type": "http.response.body", "body": text.encode()})
+
+class Settings(ServiceSettings):
+    enabled: bool = False
+
+# Tests of upgrades load the package on 0.7.0 too, which lacks the keyword.
+keywords = {} if juneau.__version__.startswith("0.7.") else {"app": app}
+
+class Website(VpcService, **keywords):
+    settings_class = Settings
+
+    async def start(self):
+        pass
+"""
 _FILES: Final = {
+    "website.py": _WEB_MODULE,
     "greeting.py": _MODULE,
     "plain_servers.py": (ROOT / "tests/servers/plain_servers.py").read_text(),
     "greeting-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: greeting\nVersion: 1.0\n",
-    "greeting-1.0.dist-info/entry_points.txt": "[juneau.services]\ngreeting = greeting:Greeting\n",
+    "greeting-1.0.dist-info/entry_points.txt": (
+        "[juneau.services]\ngreeting = greeting:Greeting\nwebsite = website:Website\n"
+    ),
     "broker.py": (ROOT / "examples/broker/broker.py").read_text(),
     "broker-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: broker\nVersion: 1.0\n",
     "broker-1.0.dist-info/entry_points.txt": "[juneau.services]\nbroker = broker:Broker\n",

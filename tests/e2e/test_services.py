@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from e2e.cluster.client import Client
@@ -35,6 +37,27 @@ def test_a_blocking_program_and_a_server_that_answers_from_new_ports(vpcs: Clien
     assert run(vpcs, f"{vpc}1", "curl", "-sS", "--max-time", "60", f"http://{server}/") == "hello"
     size = ("-o", "/dev/null", "-w", "%{size_download}")
     assert run(vpcs, f"{vpc}1", "curl", "-sS", "--max-time", "60", *size, f"tftp://{server}/file") == "100400"
+
+
+def test_one_web_application_serves_both_vpcs(vpcs: Client) -> None:
+    def configure(settings: object) -> None:
+        patch = json.dumps({"spec": {"virtualServices": {"website": settings}}})
+        for vpc in TENANTS:
+            vpcs.kubectl("patch", "vpc", vpc, "--type=merge", f"--patch={patch}")
+
+    def ask(vpc: str) -> str:
+        path = '-o=jsonpath={.status.services[?(@.name=="website")].address}'
+        server = wait_until(lambda: vpcs.kubectl("get", "subnet", vpc, path))
+        command = f"curl -s --max-time 10 http://{server}:8000/ || true"
+        return wait_until(lambda: run(vpcs, f"{vpc}1", "sh", "-c", command))
+
+    configure({"enabled": True})
+    try:
+        for vpc in TENANTS:
+            uid = vpcs.kubectl("get", "vpc", vpc, "-o=jsonpath={.metadata.uid}").strip()
+            assert ask(vpc).split() == [f"{vpc}1", vpc, uid, "1"]  # the last is the number of startups
+    finally:
+        configure(None)
 
 
 def test_the_state_of_a_service_survives_its_daemon(vpcs: Client) -> None:
