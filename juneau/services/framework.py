@@ -141,8 +141,8 @@ class CannotRun(RuntimeError):
 
 
 SHARED_APP: Final = (
-    "share one application object, and so its state (write `class Shop(VpcService, app=app)`, which gives each"
-    " request its VPC's object: see docs/services/web-applications.md)"
+    "share one application object, and so its state (write `class Shop(VpcService, app=app)`, which gives"
+    " each request its VPC's object: see docs/services/web-applications.md)"
 )
 NAME_OF_BUILT_IN: Final = (
     "{!r} is the name of a built-in service (rename your file, or set `name` in a class)"

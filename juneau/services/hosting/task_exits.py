@@ -46,15 +46,23 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
             coro = wrapper
 
         task = asyncio.Task(coro, loop=loop, **options)
-        if is_wrapped and in_start.get():
-            task.add_done_callback(_on_task_of_start_done)
+        if is_wrapped:
+            watch_if_of_start(task)
         return task
 
     loop.set_task_factory(factory)  # type: ignore[arg-type]
 
 
+def watch_if_of_start(task: asyncio.Task[object]) -> None:
+    """If a start is creating this task, log its error unless something awaits it.
+
+    asyncio logs an error only when its task is freed, and a service keeps its tasks in attributes.
+    """
+    if in_start.get():
+        task.add_done_callback(_on_task_of_start_done)
+
+
 def _on_task_of_start_done(task: asyncio.Task[object]) -> None:
-    # asyncio logs an error only when its task is freed, and a service keeps its tasks in attributes.
     if _unretrieved_error(task) is not None:
         task.get_loop().call_later(_AWAITED_WITHIN_S, _log_unless_awaited, weakref.ref(task))
 
