@@ -2,6 +2,7 @@
 
 from fastapi import FastAPI, HTTPException, Request
 
+from juneau.services import VpcService
 from juneau.services.caller_middleware import AsgiCallerMiddleware
 
 
@@ -16,3 +17,7 @@ def create_app():
         return f"{pod.namespace}/{pod.name}"
 
     return AsgiCallerMiddleware(app)
+
+
+class Whoami(VpcService, app=create_app):
+    offset = 3

@@ -26,6 +26,6 @@ def test_the_application_says_that_it_is_not_ready_in_its_test_and_locally(tmp_p
     for name in ("shop.py", "test_shop.py"):
         (tmp_path / name).write_text(block(PAGE, name, "python"))
     assert "1 passed" in run("pytest", "-q")
-    local = "serve", "shop.py:create_app", "--local", "--local-port=0", f"--service-state={tmp_path}/state"
+    local = "serve", "shop.py:Shop", "--local", "--local-port=0", f"--service-state={tmp_path}/state"
     output = run("juneau.cli.main", *local, "--exec=curl -s 127.0.0.1:$JUNEAU_PORT/prices")
     assert "shop in VPC serve is not ready: the price list is missing" in output

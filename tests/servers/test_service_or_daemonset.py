@@ -57,7 +57,7 @@ def lab(tmp_path_factory):
         documents.append(subnet(tenant, tenant, "10.80.0.0/24"))
         documents.append(pod(name, tenant, "10.80.0.10"))
     try:
-        lab.up("\n---\n".join(documents), "--service", f"{EXAMPLE}/whoami.py:create_app")
+        lab.up("\n---\n".join(documents), "--service", f"{EXAMPLE}/whoami.py:Whoami")
         for url in (SERVICE, DAEMON_SET):
             for name in ("ann", "bob", "own"):
                 wait_until(lambda name=name, url=url: get(lab, name, url))

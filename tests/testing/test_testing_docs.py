@@ -35,7 +35,7 @@ def test_all_examples_are_found():
 @pytest.mark.parametrize(
     ("correct", "defect"),
     [
-        ('writer.get_extra_info("tenant"), writer', "writer"),
+        ("self.lines = {}", "self.lines = globals().setdefault('of_all_vpcs', {})"),
         ("reader.readline()", "reader.read(5000)"),
         ("await writer.drain()", "pass"),
     ],
