@@ -15,6 +15,7 @@ from juneau.control.api.resources import Subnet, Vpc
 from juneau.node.workers.settings import ServiceOptions, normalized, why_one_worker
 from juneau.services.framework import VirtualService
 from juneau.services.load import NODE_DAEMON, LoadError, ServicePackage, load_package, own_services
+from juneau.services.members import has_app
 
 
 class ServicePlacement(NamedTuple):
@@ -112,6 +113,8 @@ def _has_only_handlers(service: VirtualService) -> bool:
     which it could start servers of its own. Only such a service can share the process of the built-in ones,
     because servers from `serve` need a worker process.
     """
+    if has_app(type(service)):
+        return False
     return bool(service.listeners()) and type(service).serve is VirtualService.serve
 
 

@@ -45,7 +45,14 @@ def answer_about(address, **changes):
     pod = pod_at(address)
     fields = {"address": address, "vpc": "blue", "namespace": pod.namespace, "name": pod.name, "uid": pod.uid}
     fields |= {"serviceAccount": pod.service_account, "node": pod.node, "labels": pod.labels, "maxAge": 30}
+    fields["storageKey"] = "key-of-blue"
     return json.dumps(fields | changes).encode()
+
+
+def answer_of_0_7_about(address):
+    fields = json.loads(answer_about(address))
+    del fields["storageKey"]
+    return json.dumps(fields).encode()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -421,7 +428,7 @@ async def test_an_application_keeps_its_own_state_named_vpc(lookup):
 
     scope = {"type": "http", "client": (ANN, 1), "headers": [], "state": {"vpc": "own"}}
     await AsgiCallerMiddleware(app, lookup=lookup.url)(scope, None, None)
-    assert states == [{"pod": pod_at(ANN), "vpc": "own"}]
+    assert states == [{"pod": pod_at(ANN), "vpc": "own", "storage_key": "key-of-blue"}]
 
 
 async def test_the_storage_key_is_absent_if_an_older_node_does_not_tell_it(lookup):
@@ -430,7 +437,7 @@ async def test_the_storage_key_is_absent_if_an_older_node_does_not_tell_it(looku
     async def app(scope, receive, send):
         keys.append(scope["state"].get("storage_key", "absent"))
 
-    lookup.answers[ANN] = (200, answer_about(ANN, storageKey="key-of-blue"))
+    lookup.answers[BOB] = (200, answer_of_0_7_about(BOB))
     for client in (ANN, BOB, "10.0.0.1"):
         scope = {"type": "http", "client": (client, 1), "headers": []}
         await AsgiCallerMiddleware(app, lookup=lookup.url)(scope, None, None)
@@ -476,9 +483,9 @@ def test_a_handler_gets_the_storage_key_or_fails(call_handler, lookup):
     async def handle(reader, writer):
         writer.write(str(writer.get_extra_info("storage_key")).encode())
 
-    lookup.answers["127.64.8.1"] = (200, answer_about("127.64.8.1", storageKey="key-of-blue"))
+    lookup.answers["127.64.8.2"] = (200, answer_of_0_7_about("127.64.8.2"))
     assert call_handler(handle, "127.64.8.1") == "key-of-blue"
-    with pytest.raises(ConnectionResetError):  # the answer of an older node
+    with pytest.raises(ConnectionResetError):
         call_handler(handle, "127.64.8.2")
 
 

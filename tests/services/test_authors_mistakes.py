@@ -32,14 +32,15 @@ class WithoutSettings(VpcService):
 
 
 @pytest.mark.slow
-def test_mypy_finds_a_typo_in_a_setting_or_the_pod():
+def test_mypy_finds_a_typo_in_a_setting_or_the_pod(tmp_path):
     pytest.importorskip("mypy")
-    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", "-c", WITH_TYPOS]
+    (tmp_path / "shop.py").write_text(WITH_TYPOS)
+    command = [sys.executable, "-m", "mypy", tmp_path / "shop.py"]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
 
     assert '"ShopSettings" has no attribute "prize"' in output
     assert '"PodIdentity" has no attribute "namspace"' in output
-    assert "Found 2 errors" in output
+    assert output.count("shop.py:") == 2
 
 
 def test_a_file_with_the_name_of_a_built_in_service(tmp_path):
