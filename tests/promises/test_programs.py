@@ -245,6 +245,43 @@ def test_a_bug_in_stop_fails_a_test():
 # Web applications
 
 
+def test_a_class_keeps_its_own_member_and_keyword_named_app():
+    class Labelled:
+        def __init_subclass__(cls, app, **keywords):
+            super().__init_subclass__(**keywords)
+            cls.app = app
+
+    class Shop(VpcService, Labelled, app="till"):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(self.app.encode())
+
+    with ServiceNetwork(Shop) as net:
+        assert net.run(ask("shop"), on=net.pod("blue")) == b"till"
+
+
+def test_an_application_keeps_its_own_storage_key_and_the_arguments_of_its_access_log(caplog):
+    async def app(scope, receive, send):
+        if scope["type"] == "lifespan":
+            scope["state"]["storage_key"] = b"own"
+            for _ in ("startup", "shutdown"):
+                message = await receive()
+                await send({"type": message["type"] + ".complete"})
+        else:
+            await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"3")]})
+            await send({"type": "http.response.body", "body": scope["state"]["storage_key"]})
+
+    caplog.set_level("INFO", "uvicorn.access")
+    with ServiceNetwork(app) as net:
+        assert net.run(ask("app", b"GET / HTTP/1.0\r\n\r\n", 8000), on=net.pod("blue")).endswith(b"own")
+
+    [record] = [record for record in caplog.records if record.name == "uvicorn.access"]
+    client, *request = record.args
+    assert client.removeprefix("10.80.0.10:").isdigit()
+    assert request == ["GET", "/", "1.0", 200]
+
+
 # Workers
 
 
