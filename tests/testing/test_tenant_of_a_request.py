@@ -136,3 +136,25 @@ def test_access_lines_and_errors_name_the_vpc(form, formatter, caplog, monkeypat
     assert access.stream.getvalue().count("vpc=green") == 1
     assert "Exception in ASGI application vpc=green\n" in of_server.stream.getvalue()
     assert of_app.stream.getvalue() == "no price for tea vpc=green\n"
+
+
+def test_a_failed_task_of_start_is_logged_unless_it_is_awaited(caplog):
+    class Shop(VpcService):
+        tcp_ports = (8000,)
+
+        async def start(self):
+            self.task = asyncio.create_task(self.refresh("lost"))
+            await asyncio.gather(self.refresh("handled"), return_exceptions=True)
+
+        async def refresh(self, text):
+            raise KeyError(text)
+
+        async def stop(self):
+            self.task.exception()
+
+    with ServiceNetwork(Shop) as net:
+        net.run(asyncio.sleep(5), on=net.pod("blue"))
+
+    [record] = caplog.records
+    assert "Shop.refresh of a start has failed in VPC blue (run lasting work in `serve`" in record.message
+    assert record.exc_info[1].args == ("lost",)

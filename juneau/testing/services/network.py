@@ -37,6 +37,7 @@ from juneau.services.framework import CannotRun
 from juneau.services.hosting.apps import ProgramService
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.process import prepare
+from juneau.services.hosting.task_exits import watch_if_of_start
 from juneau.services.runtime import life_cycle, registry, service_host, standalone
 from juneau.sockets import scoped_socket
 from juneau.testing.handler_checks import OUTLIVED_S, ServiceDefect, defect
@@ -64,6 +65,11 @@ class _Loop(ServiceLoop, NetworkLoop):  # type: ignore[misc]
     """The simulated event loop of a `ServiceNetwork`. As in a real node's worker process, a socket that a
     service opens is on the stack of the VPC that it serves.
     """
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        task = super().create_task(coro, **options)
+        watch_if_of_start(task)
+        return task
 
 
 class ServiceNetwork(Network):
