@@ -40,14 +40,18 @@ CIDR: Final = IPv4Network("192.168.0.0/24")
 """Of the Subnet that is added and removed; no other one uses it."""
 
 
+def subnet_of(name: str, vpc: str, vni: int, cidr: IPv4Network) -> Subnet:
+    reserved = (("bench", cidr[3]),)  # a worker gets only an address that the controller has reserved
+    return Subnet(name, vpc, vni, cidr, cidr[1], addressing.gateway_mac(name), cidr[2], services=reserved)
+
+
 def view_of(count: int) -> ClusterView:
     view = ClusterView()
     for number in range(-(-count // PER_VPC)):
         view.put(Vpc(f"v{number}", number + 2))
     for number in range(count):
-        name, cidr = f"s{number}", IPv4Network((10 << 24 | number << 8, 24))
-        mac = addressing.gateway_mac(name)
-        view.put(Subnet(name, f"v{number // PER_VPC}", number + 2, cidr, cidr[1], mac, cidr[2]))
+        cidr = IPv4Network((10 << 24 | number << 8, 24))
+        view.put(subnet_of(f"s{number}", f"v{number // PER_VPC}", number + 2, cidr))
     return view
 
 
@@ -79,7 +83,7 @@ async def measure(plane: PacketPlane, view: ClusterView, ifname: str, folder: Pa
 
 async def change(node: Node, ifname: str) -> float:
     """Add a Subnet and the interface of its only Pod, and remove all again; returns seconds."""
-    subnet = Subnet("new", "v0", MAX_VNI, CIDR, CIDR[1], addressing.gateway_mac("new"), CIDR[2])
+    subnet = subnet_of("new", "v0", MAX_VNI, CIDR)
     pod = Pod("default", "new", "v0", "new", CIDR[10], addressing.pod_mac(CIDR[10]))
     tenant = TenantId(node.view.vpcs["v0"].vpc_id, subnet.vni)
     nic = Nic(if_nametoindex(ifname), ifname, tenant, pod.ip, pod.mac)
