@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Annotated
+
 import typer
 
 from juneau.cli.terminal_output import FAILED, Format, OutputOption, emit_json, handled, need_linux
@@ -12,7 +15,15 @@ def register(app: typer.Typer) -> None:
 
 
 @handled
-def doctor(output: OutputOption = Format.table) -> None:
+def doctor(
+    output: OutputOption = Format.table,
+    cni_conf_dir: Annotated[
+        Path | None, typer.Option(help="Check this as the chart's node.cniConfDir.")
+    ] = None,
+    cni_bin_dir: Annotated[
+        Path | None, typer.Option(help="Check this as the chart's node.cniBinDir.")
+    ] = None,
+) -> None:
     """Check whether this machine can run a lab or be a node.
 
     It loads the BPF programs, without disturbing a daemon that runs.
@@ -22,7 +33,7 @@ def doctor(output: OutputOption = Format.table) -> None:
     need_linux("a lab", "; `juneau serve --local` and the test kit do not")
     from juneau.node.process.doctor import checks
 
-    found = list(checks())
+    found = list(checks(cni_conf_dir, cni_bin_dir))
     if output is Format.json:
         emit_json([check._asdict() for check in found])
     else:

@@ -157,6 +157,10 @@ def node(
         typer.Option(help="Key of a taint to remove from the Node, besides juneau.loutres.me/not-ready."),
     ] = "",
     cluster_dns: ClusterDns = "",
+    trust_cni_bin_dir: Annotated[
+        bool,
+        typer.Option("--trust-cni-bin-dir", help="Use --cni-bin-dir even if it lacks the cluster's plugin."),
+    ] = False,
 ) -> None:
     """Run the node daemon of a cluster or of a lab, which starts it by itself.
 
@@ -208,7 +212,13 @@ def node(
     )
     cni = None
     if cni_conf_dir:
-        cni = CniSettings(cni_conf_dir, cni_bin_dir, cni_plugin, startup_taint=startup_taint)
+        cni = CniSettings(
+            cni_conf_dir,
+            cni_bin_dir,
+            cni_plugin,
+            startup_taint=startup_taint,
+            trusts_bin_dir=trust_cni_bin_dir,
+        )
     elif startup_taint:
         fail("--startup-taint: has no effect without --cni-conf-dir", USAGE)
     if uninstall:

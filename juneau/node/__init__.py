@@ -17,5 +17,11 @@ VXLAN_NOT_ENCRYPTED: Final = "TunnelNotEncrypted"
 """The reason of the Event with which daemons report unencrypted VXLAN, for `kubectl juneau audit`."""
 KERNEL_REJECTED: Final = "KernelRejectsPrograms"
 """The reason of the Event with which a daemon reports that it cannot load its BPF programs."""
+CNI_BIN_DIR_WRONG: Final = "CniBinDirWrong"
+"""The reason of the Event with which a daemon refuses to install its CNI plugin."""
+CNI_UNUSED: Final = "CniConfigurationUnused"
+"""The reason of the Event with which a daemon reports that its CNI configuration cannot be the first."""
+CNI_REMOVED: Final = "CniConfigurationRemoved"
+"""The reason of the Event with which a daemon reports that its CNI configuration keeps disappearing."""
 
 forward(globals())

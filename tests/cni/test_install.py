@@ -8,13 +8,15 @@ import logging
 import subprocess
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from juneau.node.cni import install
-from juneau.node.cni.install import CONFIGURATION, PROGRAM, configure, keep_installed, uninstall
+from juneau.node.cni.install import CONFIGURATION, PROGRAM, Installer, configure, uninstall
 from juneau.node.cni.settings import CniSettings
+from juneau.node.process import doctor
 from tests.waiting import until
 
 BRIDGE = {"type": "bridge", "capabilities": {"ipRanges": True, "mac": False}}
@@ -26,6 +28,7 @@ def node(tmp_path: Path) -> CniSettings:
     """A node without a CNI configuration."""
     for name in ("conf", "bin", "records"):
         (tmp_path / name).mkdir()
+    (tmp_path / "bin/bridge").touch()
     (tmp_path / "built").write_text("the program")
     return CniSettings(
         tmp_path / "conf", tmp_path / "bin", tmp_path / "built", tmp_path / "socket", tmp_path / "records"
@@ -105,11 +108,11 @@ def test_a_configuration_that_delegates_to_ours_is_skipped(node: CniSettings):
         assert written(node) == before
 
 
-def test_a_configuration_before_ours(node: CniSettings, caplog: pytest.LogCaptureFixture):
+def test_a_configuration_before_ours(node: CniSettings):
     assert "has no CNI configuration" in configure(node)
     write(node, "00-a.conflist", CLUSTER)
-    assert all("sorts before" in configure(node) for _ in range(2))
-    assert "00-a.conflist sorts before 00-juneau.conflist: Pods cannot join a VPC" in caplog.text
+    for _ in range(2):
+        assert "00-a.conflist sorts before 00-juneau.conflist: Pods cannot join a VPC" in configure(node)
 
 
 async def test_it_tracks_the_cluster_networks_configuration(
@@ -117,9 +120,10 @@ async def test_it_tracks_the_cluster_networks_configuration(
 ):
     """Without another network, a node must not look ready. But that may restart, and remove its file."""
     monkeypatch.setattr(install, "_POLL_S", 0.01)
-    keeping = asyncio.create_task(keep_installed(node))
+    installer = Installer(node)
+    keeping = asyncio.create_task(installer.run())
     async with asyncio.timeout(60):
-        await until((node.bin_dir / PROGRAM).exists)
+        await until(lambda: "node.cniConfDir has no CNI configuration" in installer.problem)
         assert written(node) is None
         write(node, "10-cluster.conflist", CLUSTER)
         await until(lambda: written(node) is not None)
@@ -142,13 +146,13 @@ async def test_a_problem_is_logged_once(
 ):
     monkeypatch.setattr(install, "_POLL_S", 0.01)
     write(node, "10-cluster.conflist", CLUSTER)
-    node.bin_dir.rmdir()
-    keeping = asyncio.create_task(keep_installed(node))
+    node.plugin.unlink()
+    keeping = asyncio.create_task(Installer(node).run())
     await until(lambda: bool(caplog.messages))
     await asyncio.sleep(0.1)
     assert len([r for r in caplog.records if r.levelno == logging.ERROR]) == 1
     assert written(node) is None  # it would name a program that is missing
-    node.bin_dir.mkdir()
+    node.plugin.touch()
     await until(lambda: written(node) is not None)
     keeping.cancel()
 
@@ -174,3 +178,139 @@ def test_uninstall(node: CniSettings):
     assert (node.bin_dir / PROGRAM).exists()
     assert not node.records.exists()
     assert uninstall(node) == []
+
+
+# The directory of the plugins
+
+
+@pytest.fixture
+def elsewhere(node, tmp_path):
+    """The same node, with a `bin_dir` that lacks the cluster's plugin."""
+    write(node, "10-cluster.conflist", CLUSTER)
+    (tmp_path / "elsewhere").mkdir()
+    return replace(node, bin_dir=tmp_path / "elsewhere")
+
+
+async def started(settings):
+    """Return an installer after its first check, and the reasons of its Events."""
+    reasons = []
+    installer = Installer(settings)
+    installer.warn = lambda reason, message: reasons.append(reason)
+    await installer.check()
+    return installer, reasons
+
+
+async def test_a_wrong_directory_changes_nothing_and_the_right_one_repairs_it(node, elsewhere):
+    installer, reasons = await started(elsewhere)
+    assert "node.cniBinDir lacks the cluster's CNI plugin bridge" in installer.problem
+    assert reasons == ["CniBinDirWrong"]
+    assert written(node) is None
+    assert list(elsewhere.bin_dir.iterdir()) == []
+
+    installer, _ = await started(node)
+    assert installer.problem == ""
+    working = written(node)
+
+    # An upgrade to the wrong value stops, and leaves the node working.
+    installer, _ = await started(elsewhere)
+    assert "node.cniBinDir" in installer.problem
+    assert written(node) == working
+
+
+@pytest.mark.parametrize("evidence", ["the operator's word", "an earlier release", "a link on the host"])
+async def test_other_evidence_for_a_directory(elsewhere, evidence):
+    if evidence == "the operator's word":
+        elsewhere = replace(elsewhere, trusts_bin_dir=True)
+    elif evidence == "an earlier release":
+        (elsewhere.bin_dir / PROGRAM).write_text("the earlier program")
+        configure(elsewhere)
+    else:
+        (elsewhere.bin_dir / "bridge").symlink_to("/not/in/this/container")
+
+    installer, reasons = await started(elsewhere)
+    assert (elsewhere.bin_dir / PROGRAM).read_text() == "the program"
+
+    (elsewhere.conf_dir / CONFIGURATION).unlink()
+    await installer.check()
+    assert written(elsewhere)["name"] == "cluster"
+    assert reasons == []
+
+
+def test_doctor_names_the_value_to_correct(node, elsewhere, tmp_path):
+    def remedies(conf_dir, bin_dir):
+        return [check.remedy for check in doctor.cni_checks(conf_dir, bin_dir) if not check.ok]
+
+    assert [check.ok for check in doctor.cni_checks(node.conf_dir, node.bin_dir)] == [True, True]
+
+    [remedy] = remedies(node.conf_dir, elsewhere.bin_dir)
+    assert "node.cniBinDir" in remedy
+
+    for wrong in (elsewhere.bin_dir, tmp_path / "missing"):
+        [remedy] = remedies(wrong, node.bin_dir)
+        assert "node.cniConfDir" in remedy
+
+
+# Other installers
+
+
+@pytest.mark.parametrize("is_mesh_first", [True, False])
+@pytest.mark.parametrize("edits_all_files", [True, False])
+def test_a_mesh_and_juneau_come_to_rest_and_each_plugin_runs_once(node, is_mesh_first, edits_all_files):
+    def install_mesh():
+        paths = sorted(node.conf_dir.iterdir())
+        for path in paths if edits_all_files else paths[:1]:
+            network = json.loads(path.read_text())
+            others = [plugin for plugin in network["plugins"] if plugin["type"] != "mesh"]
+            network["plugins"] = [*others, {"type": "mesh"}]
+            path.write_text(json.dumps(network, sort_keys=True, indent=4) + "\n")
+
+    write(node, "10-cluster.conflist", CLUSTER)
+    if is_mesh_first:
+        install_mesh()
+    for _ in range(2):
+        configure(node)
+        install_mesh()
+
+    as_the_mesh_wrote_it = (node.conf_dir / CONFIGURATION).read_text()
+    configure(node)
+    assert (node.conf_dir / CONFIGURATION).read_text() == as_the_mesh_wrote_it
+
+    ours, *chained = written(node)["plugins"]
+    assert ours["plugins"] == [BRIDGE]
+    assert chained == [{"type": "mesh"}]
+
+
+def test_a_plugin_that_is_put_before_ours_keeps_its_place(node):
+    write(node, "10-cluster.conflist", CLUSTER)
+    configure(node)
+    edited = written(node) | {"plugins": [{"type": "early"}, *written(node)["plugins"]]}
+    write(node, CONFIGURATION, edited)
+    configure(node)
+    assert written(node) == edited
+
+
+@pytest.mark.parametrize("damage", [b"", b"\xff{", b"[]", b'{"plugins": [7]}', json.dumps(CLUSTER).encode()])
+def test_a_damaged_configuration_is_replaced(node, damage):
+    write(node, "10-cluster.conflist", CLUSTER)
+    (node.conf_dir / CONFIGURATION).write_bytes(damage)
+    configure(node)
+    assert [plugin["type"] for plugin in written(node)["plugins"]] == [PROGRAM]
+
+
+async def test_a_node_is_unready_while_its_configuration_keeps_disappearing(node, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr(install, "time", clock)
+    write(node, "10-cluster.conflist", CLUSTER)
+    installer, reasons = await started(node)
+
+    for _ in range(2):
+        assert installer.problem == ""
+        (node.conf_dir / CONFIGURATION).rename(node.conf_dir / f"{CONFIGURATION}.cilium_bak")
+        await installer.check()
+    assert "cni.exclusive=false" in installer.problem
+    assert reasons == ["CniConfigurationRemoved"]
+
+    clock.monotonic = lambda: 10  # the file has stayed for long enough
+    await installer.check()
+    assert installer.problem == ""
+    assert installer.removals == 2

@@ -13,6 +13,8 @@ spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
       {{- include "juneau.placement" (list . .Values.node) | nindent 6 }}
+      hostNetwork: true  # the upgrade may be what repairs CNI
+      dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 0
       containers:
       - name: preflight

@@ -44,9 +44,7 @@ spec:
     spec:
       serviceAccountName: {{ $name }}
       restartPolicy: Never
-      {{- if eq $when "pre-delete" }}
       hostNetwork: true  # a broken installation may keep other Pods from starting
-      {{- end }}
       {{- include "juneau.placement" (list $ $.Values.controller) | nindent 6 }}
       containers:
       - name: wait

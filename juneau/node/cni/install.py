@@ -3,6 +3,9 @@
 The container runtime uses the first configuration in its directory. Ours is a copy of the next one, with one
 plugin: `juneau-cni`, which delegates to the plugins of the next one. Name and version are the same, so those
 plugins find the state that they have stored under them, before and after juneau is installed.
+
+A configuration whose plugin the runtime cannot find stops all new Pods of the node. So nothing is written
+without evidence that the runtime looks in the directory that we were given (decision 0110).
 """
 
 from __future__ import annotations
@@ -13,10 +16,13 @@ import json
 import logging
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterator
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 
+from juneau.node import CNI_BIN_DIR_WRONG, CNI_REMOVED, CNI_UNUSED
 from juneau.node.cni.settings import CniSettings
 
 log = logging.getLogger(__name__)
@@ -25,40 +31,137 @@ PROGRAM: Final = "juneau-cni"
 CONFIGURATION: Final = "00-juneau.conflist"
 _POLL_S: Final = 2.0
 """How often to check the cluster network's CNI configuration for changes."""
+_REPEATED_S: Final = 3600.0
+"""If our configuration is removed twice within this time, a program is assumed to do it."""
+_STABLE_S: Final = 10.0
+"""How long our configuration must then stay, before the node takes tenants' Pods again."""
+_KEEPS_DISAPPEARING: Final = (
+    f"another program keeps removing juneau's CNI configuration {CONFIGURATION}, so Pods of Subnets may start"
+    " in the cluster network (for Cilium, set cni.exclusive=false)"
+)
 _MARGIN_S: Final = 10
 """The seconds that the plugin waits for the daemon's response in addition to `CniSettings.timeout_s`."""
 _CAPABILITIES: Final = ("io.kubernetes.cri.pod-annotations", "portMappings")
 """The capabilities that tell the plugin whether a Pod is in a VPC, and whether it requests what VPCs lack."""
 
 
-async def keep_installed(settings: CniSettings, report: Callable[[str], object] = str) -> None:
-    """Install the plugin, and track the cluster network's CNI configuration until cancelled.
+class Installer:
+    def __init__(self, settings: CniSettings) -> None:
+        self._settings = settings
+        self.warn: Callable[[str, str], None] = lambda reason, message: None
+        """Is called with the reason and message of an Event, for as long as an operator must act."""
+        self.problem = "the plugin is not installed yet"
+        """Why Pods of VPCs could start on the cluster network, or "" if they cannot."""
+        self.removals = 0
+        """How often another program has removed our configuration."""
+        self._was_installed = False
+        self._expects_configuration = False
+        self._removed_at = -inf
+        self._unstable_until = -inf
 
-    `report` is called with why the container runtime would not call the plugin, or with "" if it would.
-    """
-    problem = ""
-    while True:
+    async def run(self) -> None:
+        """Install the plugin, and track the cluster network's CNI configuration until cancelled."""
+        while True:
+            await self.check()
+            await asyncio.sleep(_POLL_S)
+
+    async def check(self) -> None:
+        """Write what is missing or out of date, and update `problem`."""
         try:
-            if not await asyncio.to_thread(_is_copied, settings):
-                await asyncio.to_thread(copy_program, settings)
-            report(await asyncio.to_thread(configure, settings))
-            problem = ""
+            reason, self.problem = await asyncio.to_thread(self._install)
         except Exception as error:
-            report(f"install the CNI plugin: {error}")
-            if problem != str(error):
-                problem = str(error)
+            problem = f"install the CNI plugin: {error}"
+            if problem != self.problem:
                 trace = None if isinstance(error, OSError) else error
-                log.error("install the CNI plugin: %s (Pods cannot join a VPC)", problem, exc_info=trace)
-        await asyncio.sleep(_POLL_S)
+                log.error("%s (Pods cannot join a VPC)", problem, exc_info=trace)
+            self.problem = problem
+            return
+
+        if self.problem:
+            self.warn(reason, self.problem)
+
+    def _install(self) -> tuple[str, str]:
+        """Return the reason and message of a problem that remains, or two empty strings."""
+        settings = self._settings
+        has_configuration = (settings.conf_dir / CONFIGURATION).exists()
+        if self._expects_configuration and not has_configuration:
+            self._count_removal()
+
+        # The directory is judged only once, because an upgrade of the cluster's plugin may empty it.
+        if not self._was_installed and not is_installed(settings):
+            _, network = cluster_network(settings.conf_dir)
+            if network is None:
+                return CNI_UNUSED, conf_dir_problem(settings)
+            problem = bin_dir_problem(settings, network)
+            if problem:
+                return CNI_BIN_DIR_WRONG, problem
+        self._was_installed = True
+
+        if not _is_copied(settings):
+            copy_program(settings)
+        problem = configure(settings)
+        if problem:
+            return CNI_UNUSED, problem
+        self._expects_configuration = True
+
+        if time.monotonic() < self._unstable_until:
+            return CNI_REMOVED, _KEEPS_DISAPPEARING
+        return "", ""
+
+    def _count_removal(self) -> None:
+        now = time.monotonic()
+        if now - self._removed_at < _REPEATED_S:
+            self._unstable_until = now + _STABLE_S
+        self._removed_at = now
+        self._expects_configuration = False
+        self.removals += 1
+
+
+def is_installed(settings: CniSettings) -> bool:
+    """Return whether a daemon of any release has installed the plugin in these directories."""
+    return (settings.conf_dir / CONFIGURATION).exists() and (settings.bin_dir / PROGRAM).exists()
+
+
+def cluster_network(conf_dir: Path) -> tuple[Path, dict[str, Any]] | tuple[None, None]:
+    """Return the path and content of the configuration that the runtime would use without ours."""
+    return next(_others(conf_dir), (None, None))
+
+
+def conf_dir_problem(settings: CniSettings) -> str:
+    """Return why the container runtime would not use a configuration that we write now, or ""."""
+    path, _ = cluster_network(settings.conf_dir)
+    if path is None:
+        return (
+            "the directory node.cniConfDir has no CNI configuration of the cluster network"
+            " (wait for that network's agent, or set the value to the container runtime's directory)"
+        )
+    if path.name < CONFIGURATION:
+        return f"{path.name} sorts before {CONFIGURATION}: Pods cannot join a VPC (rename it)"
+    return ""
+
+
+def bin_dir_problem(settings: CniSettings, network: dict[str, Any]) -> str:
+    """Return why the runtime may not find plugins in `bin_dir`, or "". `network` is the cluster's."""
+    # Later plugins prove less: distributions put `portmap` into directories that the runtime does not use.
+    main_plugin = network["plugins"][0]["type"]
+
+    # The target of a symbolic link may be outside of what our container sees.
+    if settings.trusts_bin_dir or os.path.lexists(settings.bin_dir / main_plugin):
+        return ""
+    return (
+        f"the directory node.cniBinDir lacks the cluster's CNI plugin {main_plugin}, so the container runtime"
+        " may not look there (set the value to that plugin's directory, on GKE /home/kubernetes/bin;"
+        " if the runtime searches both, set node.trustCniBinDir)"
+    )
 
 
 def is_in_use(settings: CniSettings) -> bool:
     """Return whether our configuration exists, and no other one sorts before it."""
     try:
-        path, _ = next(_others(settings.conf_dir), (None, None))
+        path, _ = cluster_network(settings.conf_dir)
         is_preceded = path is not None and path.name < CONFIGURATION
         return (settings.conf_dir / CONFIGURATION).exists() and not is_preceded
-    except OSError:  # `keep_installed` reports it
+    except OSError:  # `Installer` reports it
         return False
 
 
@@ -71,32 +174,47 @@ def configure(settings: CniSettings) -> str:
     Otherwise a Pod that starts in between would be outside of its VPC for ever.
     """
     ours = settings.conf_dir / CONFIGURATION
-    before = ours.read_text() if ours.exists() else ""
-    path, found = next(_others(settings.conf_dir), (None, None))
-    if path is None or found is None:
-        return "" if before else f"{settings.conf_dir} has no CNI configuration (is node.cniConfDir right?)"
-    problem = ""
-    if path.name < CONFIGURATION:
-        problem = f"{path} sorts before {CONFIGURATION}: Pods cannot join a VPC"
-    wanted = wrap(found, settings)
-    wanted["plugins"] += _appended(before)
-    text = json.dumps(wanted, indent=2)
-    if text != before:
-        _replace(ours, text.encode(), 0o600)
+    path, network = cluster_network(settings.conf_dir)
+    if path is None or network is None:
+        return "" if ours.exists() else conf_dir_problem(settings)
+
+    # Other installers write the file in their own format, so only a change of the content counts.
+    existing = _read_ours(ours)
+    wanted = _merged(existing, network, settings)
+    if wanted != existing:
+        _replace(ours, json.dumps(wanted, indent=2).encode(), 0o600)
         log.info("the CNI plugin delegates Pods outside of VPCs to %s", path.name)
-        if problem:
-            log.error("%s", problem)
-    return problem
+    return conf_dir_problem(settings) if path.name < CONFIGURATION else ""
 
 
-def _appended(text: str) -> list[dict[str, Any]]:
-    """Return the plugins that follow `juneau-cni` in `text`, our existing configuration. istio-cni, for
-    example, appends itself to the first configuration.
-    """
+def _read_ours(path: Path) -> dict[str, Any] | None:
+    """Return our configuration, or None if it is missing, damaged or without our plugin."""
     try:
-        return list(json.loads(text)["plugins"][1:])
-    except (ValueError, LookupError, TypeError):
-        return []
+        existing: dict[str, Any] = json.loads(path.read_bytes())
+        types = [plugin["type"] for plugin in existing["plugins"]]
+    except (FileNotFoundError, ValueError, LookupError, TypeError):
+        return None
+    return existing if PROGRAM in types else None
+
+
+def _merged(
+    existing: dict[str, Any] | None, network: dict[str, Any], settings: CniSettings
+) -> dict[str, Any]:
+    """Return our configuration for the cluster's `network`, with the plugins that others, such as istio-cni,
+    have added to the `existing` one.
+    """
+    if existing is None:
+        return wrap(network, settings)
+
+    # A mesh that was installed first, or that edits all files, is in both lists. It must run only once.
+    chained_types = [plugin["type"] for plugin in existing["plugins"]]
+    main_plugin, *later_plugins = network["plugins"]
+    delegates = [main_plugin, *(plugin for plugin in later_plugins if plugin["type"] not in chained_types)]
+    wanted = wrap(network | {"plugins": delegates}, settings)
+
+    chain = [plugin for plugin in existing["plugins"] if plugin["type"] != PROGRAM]
+    chain.insert(chained_types.index(PROGRAM), wanted["plugins"][0])
+    return wanted | {"plugins": chain}
 
 
 def wrap(network: dict[str, Any], settings: CniSettings) -> dict[str, Any]:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from functools import partial
 
+from juneau.control.api.resources import Key
 from juneau.control.store.interface import Store
 from juneau.node.cni.container_records import Records
-from juneau.node.cni.install import keep_installed
+from juneau.node.cni.install import Installer
 from juneau.node.cni.pod_setup import Attachments
 from juneau.node.cni.server import CniServer
 from juneau.node.cni.settings import CniSettings
+from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
+from juneau.services.metrics import Family
 
 
 class CniService:
@@ -28,9 +32,23 @@ class CniService:
             store, reconciler, node, records, mtu=mtu, timeout_s=settings.timeout_s
         )
         self.server = CniServer(self._attachments)
-        self.problem = "the plugin is not installed yet"
-        """Why Pods of VPCs would start on the cluster network, or "" if they would not."""
+        self._node_key = Key("Node", node)
+        self._installer = Installer(settings)
         self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def problem(self) -> str:
+        """Why Pods of VPCs could start on the cluster network, or "" if they cannot."""
+        return self._installer.problem
+
+    def report_to(self, node: Node) -> None:
+        """Show the problems of the installation in the node's Events and metrics."""
+        self._installer.warn = partial(node.events.warn, self._node_key)
+        node.registry.metrics.collectors["cni"] = self._families
+
+    def _families(self) -> list[Family]:
+        text = "Times that another program has removed juneau's CNI configuration."
+        return [Family.single("cni_configuration_removals_total", text, self._installer.removals)]
 
     def start(self, listener: socket.socket | None = None) -> None:
         self.server.start(self._settings.socket, listener)
@@ -52,4 +70,4 @@ class CniService:
 
     async def _install(self) -> None:
         await self._reconciler.wait_synced()
-        await keep_installed(self._settings, lambda problem: setattr(self, "problem", problem))
+        await self._installer.run()

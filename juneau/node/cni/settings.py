@@ -28,3 +28,5 @@ class CniSettings:
     """
     startup_taint: str = ""
     """The key of a taint that the daemon removes from its Node when it is ready, besides juneau's own."""
+    trusts_bin_dir: bool = False
+    """Whether the runtime is known to search `bin_dir`, even if the cluster's own plugin is elsewhere."""

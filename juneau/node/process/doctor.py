@@ -12,8 +12,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.linux.capabilities import missing_privilege
+from juneau.node.cni import install
+from juneau.node.cni.settings import CniSettings
 
 _SHIPPED: Final = "not needed: the package has the compiled BPF programs"
+_MOUNTED: Final = CniSettings(Path("/host/etc/cni/net.d"), Path("/host/opt/cni/bin"))
+"""Where the chart mounts the node's CNI directories."""
+_STANDARD: Final = CniSettings(Path("/etc/cni/net.d"), Path("/opt/cni/bin"))
+_KUBELET: Final = Path("/var/lib/kubelet")
 
 
 class Check(NamedTuple):
@@ -25,9 +31,37 @@ class Check(NamedTuple):
     """Whether a failure of the check is an error. If False, it is only a warning."""
 
 
-def checks() -> Iterator[Check]:
+def checks(cni_conf_dir: Path | None = None, cni_bin_dir: Path | None = None) -> Iterator[Check]:
     for check in _CHECKS:
         yield check()
+    yield from cni_checks(cni_conf_dir, cni_bin_dir)
+
+
+def cni_checks(conf_dir: Path | None, bin_dir: Path | None) -> Iterator[Check]:
+    """Check the CNI directories as a daemon does, if they are given or this is a node of a cluster."""
+    is_mounted = _MOUNTED.conf_dir.exists()
+    is_chosen = bool(conf_dir or bin_dir or is_mounted)
+    if not is_chosen and not _KUBELET.exists():
+        return
+
+    defaults = _MOUNTED if is_mounted else _STANDARD
+    settings = CniSettings(conf_dir or defaults.conf_dir, bin_dir or defaults.bin_dir)
+
+    # A directory that we have only guessed gives a warning: the chart may name another.
+    what = "CNI configuration"
+    try:
+        path, network = install.cluster_network(settings.conf_dir)
+        problem = install.conf_dir_problem(settings)
+    except OSError as error:
+        remedy = "run as root, and give the runtime's directory as --cni-conf-dir and node.cniConfDir"
+        yield Check(what, False, f"{settings.conf_dir}: {error.strerror}", remedy, needed=is_chosen)
+        return
+    yield Check(what, not problem, str(path or settings.conf_dir), problem, needed=is_chosen)
+
+    if network is not None:
+        problem = install.bin_dir_problem(settings, network)
+        is_needed = is_chosen and not install.is_installed(settings)  # a daemon keeps what is installed
+        yield Check("CNI plugins", not problem, str(settings.bin_dir), problem, needed=is_needed)
 
 
 def missing_for_labs() -> str:
@@ -93,15 +127,12 @@ def _tun() -> Check:
 def _bpffs() -> Check:
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     mounted = [fields[1] for fields in mounts if fields[2] == "bpf"]
-    remedy = "mount -t bpf bpf /sys/fs/bpf (a lab does this itself)"
     known = "bpf" in Path("/proc/filesystems").read_text().split()
     if not known:
         return Check(
             "bpffs", False, "this kernel has no bpf filesystem", "use a kernel with CONFIG_BPF_SYSCALL"
         )
-    return Check(
-        "bpffs", bool(mounted), ", ".join(mounted) or "not mounted", "" if mounted else remedy, needed=False
-    )
+    return Check("bpffs", True, ", ".join(mounted) or "juneau will mount it", needed=False)
 
 
 def _clsact() -> Check:
@@ -181,6 +212,10 @@ def _programs() -> Check:
 
 
 def _tools() -> Check:
+    is_in_image = _STANDARD.plugin.exists()
+    if is_in_image or _KUBELET.exists():
+        return Check("tools", True, "not needed on a node", needed=False)
+
     absent = [tool for tool in ("ip", "tc", "curl", "dig", "ping", "ethtool") if shutil.which(tool) is None]
     remedy = "apt install iproute2 curl dnsutils iputils-ping ethtool (for the demo and the tests)"
     return Check(
