@@ -18,6 +18,7 @@ _Term: TypeAlias = dict[str, Any]
 
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _HINT: Final = {"key": NODE_ABSENT, "operator": "DoesNotExist"}
+_ONLY_HINT: Final[_Term] = {"matchExpressions": [_HINT]}
 _ANY_POD: Final[_Term] = {"labelSelector": {}}
 """A Pod affinity term that selects all Pods of the namespace. The scheduler also places the first Pod,
 because it matches itself.
@@ -28,7 +29,13 @@ def on_ready_node(spec: PodSpec) -> PodSpec:
     """Return the spec with a required node affinity that excludes Nodes with the label NODE_ABSENT."""
     terms = node_terms(spec)
     if terms is None:
-        return _with_node_terms(spec, [{"matchExpressions": [_HINT]}])
+        return _with_node_terms(spec, [_ONLY_HINT])
+
+    # A later webhook may have added terms after our first call. Ours matches nearly all nodes, so it would
+    # cancel them.
+    other_terms = [term for term in terms if term != _ONLY_HINT]
+    if other_terms:
+        terms = other_terms
 
     # A node need only match one term, so each gets the hint.
     return _with_node_terms(spec, [_with_hint(term, len(_expressions(term))) for term in terms])
@@ -71,7 +78,7 @@ def node_terms(spec: PodSpec) -> list[_Term] | None:
 
 def _with_hints_of(spec: PodSpec, old_terms: list[_Term]) -> PodSpec:
     terms = node_terms(spec)
-    if terms is None and old_terms == [{"matchExpressions": [_HINT]}]:
+    if terms is None and old_terms == [_ONLY_HINT]:
         return _with_node_terms(spec, old_terms)
     if terms is None or len(terms) != len(old_terms):
         return spec
