@@ -32,7 +32,7 @@ AFFINITY_OF_0_6 = {"podAffinity": {REQUIRED: [{"labelSelector": {}, "topologyKey
 @pytest.fixture
 async def strict():
     """Namespace `default` belongs to a tenant. Node `n` was born with the label of ready nodes."""
-    cluster = Cluster(tenancy=Tenancy(strict=True))
+    cluster = Cluster(tenancy=Tenancy(strict=True), startup_taint="example.org/starting")
     await cluster.start()
     await cluster.apply(vpc("blue"), subnet("a", "blue"), namespace("default", "a"), new_node())
     await cluster.apply(namespace("juneau-system", ""), namespace("ordinary", ""))
@@ -143,6 +143,36 @@ async def test_a_pod_keeps_what_an_earlier_release_has_added(strict, added):
     live = strict.get(Pod, "p")
     replaced = await strict.store.update(live.model_copy(update={"spec": parse(pod("p"))[0].spec}))
     assert replaced.spec == live.spec
+
+
+async def test_our_term_does_not_cancel_the_node_pool_of_a_later_webhook(strict):
+    at_second_call = node_affinity({"matchExpressions": [HINT]}, {"matchExpressions": [SSD]})
+    await strict.apply(pod("p", spec=json.dumps({"affinity": at_second_call})))
+    assert strict.get(Pod, "p").spec.model_extra["affinity"] == node_affinity(
+        {"matchExpressions": [SSD, HINT]}
+    )
+
+
+@pytest.mark.parametrize(
+    ("key", "effect", "gets_label"),
+    [
+        ("juneau.loutres.me/not-ready", "NoSchedule", False),
+        ("example.org/starting", "NoExecute", False),
+        ("juneau.loutres.me/not-ready", "PreferNoSchedule", True),
+        ("example.org/gpu", "NoSchedule", True),
+    ],
+)
+async def test_a_node_with_the_startup_taint_is_not_labelled(strict, key, effect, gets_label):
+    async def set_taints(*taints):
+        manifest = strict.get(Node, "n").to_json() | {"spec": {"taints": taints}}
+        await strict.store.update(Node.model_validate(manifest))
+        await strict.settled()
+
+    await set_taints({"key": key, "effect": effect})
+    assert is_labelled(strict) == gets_label
+
+    await set_taints()
+    assert is_labelled(strict)
 
 
 async def test_a_node_has_the_label_until_it_has_a_proof(strict):

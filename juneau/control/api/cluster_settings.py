@@ -63,7 +63,7 @@ class Installation:
     pod_cidr: IPv4Network = POD_CIDR
     """The CIDR of ordinary Pods, which is that of Subnet `default`."""
     init_image: str = "busybox:1.37"
-    """The image of the init container that writes services' files into Pods. It needs `sh` and `printf`."""
+    """The image of the init containers that juneau adds to Pods. It needs `sh` and `printf`."""
     allocate_in_default: bool = False
     """Whether juneau's IPAM serves Subnet `default`. In a cluster, the cluster's CNI plugin does."""
     extra_service_cidrs: Sequence[IPv4Network] = ()
@@ -82,6 +82,12 @@ class Installation:
     """
     missing_service_hint: str = ""
     """How to add a virtual service, for a refusal of settings whose service is not installed."""
+    startup_taint: str = ""
+    """The key of a taint that daemons remove from their Nodes, besides juneau's own."""
+    deletes_pods_outside_subnet: bool = True
+    """With strict tenancy: whether the controller deletes a Pod that has started outside its Subnet."""
+    checks_addresses: bool = False
+    """With strict tenancy: whether an init container keeps the containers of such a Pod from starting."""
 
     @property
     def restricts_placement(self) -> bool:

@@ -17,7 +17,7 @@ from juneau.control.api.resources import (
     ServiceNATAttachmentSpec,
     Vpc,
 )
-from juneau.control.api.resources.core import NODE_ABSENT
+from juneau.control.api.resources.core import NODE_ABSENT, STARTUP_TAINT
 from juneau.control.api.watch_selectors import VPC_LABEL, Selector, label_of
 from juneau.control.controllers.base import Controller
 from juneau.control.store.interface import StoreError
@@ -74,12 +74,15 @@ class NodeController(Controller[Node]):
     async def _label(self, node: Node) -> None:
         """Give a Node without juneau the label that tenants' Pods avoid, and take it from any other Node.
 
-        A Node that has such Pods never gets it, because its kubelet would end them at its next start.
+        A Node that has such Pods never gets it, because its kubelet would end them at its next start. Neither
+        does one with the startup taint, which keeps Pods off already: Karpenter would conclude from the label
+        that the node cannot take the Pod for which it was bought, and buy another.
         """
         is_labelled = NODE_ABSENT in node.metadata.labels
         needs_label = (
             self.installation.restricts_placement
             and not has_juneau(self.objects, node)
+            and not self._is_starting(node)
             and not _has_subnet_pods(self.objects.pods_on(node.name))
         )
 
@@ -90,6 +93,10 @@ class NodeController(Controller[Node]):
             listing = await self.store.list(Pod, Selector(node=node.name))
             if not _has_subnet_pods(listing.items):
                 self.learn(await self.store.label(node.with_metadata(labels={NODE_ABSENT: "true"})))
+
+    def _is_starting(self, node: Node) -> bool:
+        keys = (STARTUP_TAINT, self.installation.startup_taint)
+        return any(taint.key in keys and taint.effect != "PreferNoSchedule" for taint in node.spec.taints)
 
 
 def _has_subnet_pods(pods: Iterable[Pod]) -> bool:
