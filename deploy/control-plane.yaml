@@ -68,6 +68,7 @@ spec:
         ports: [{name: health, containerPort: 8081}]
         readinessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 30, timeoutSeconds: 15}
+        env: [{name: JUNEAU_STARTUP_TAINT, value: "juneau.loutres.me/not-ready"}]
         securityContext:
           runAsNonRoot: true
           runAsUser: 65532

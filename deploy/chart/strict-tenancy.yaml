@@ -83,7 +83,9 @@ spec: {policyName: juneau-tenancy-namespaces, validationActions: [Deny]}
 # namespace can select the requests. Webhook Pods before 0.7.0 answer 404 at this path, and the scheduler tries again.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
-metadata: {name: juneau-tenancy}
+metadata:
+  name: juneau-tenancy
+  annotations: {admissions.enforcer/disabled: "true"}  # or AKS changes the selectors, and Helm 4 fails on the conflict
 webhooks:
 - name: bindings.juneau.loutres.me
   clientConfig: &client {service: {namespace: juneau-system, name: juneau-webhook, path: /bindings}}
@@ -224,6 +226,34 @@ spec:
   policyName: juneau-tenancy-proxy-pods
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
   validationActions: [Deny]
+---
+# The init container of tenancy.addressCheck holds back a Pod's containers. It would not hold back an ephemeral
+# container, or a command that is run inside it.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: juneau-tenancy-address-check}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], resources: [pods/exec], operations: [CONNECT]}
+    - {apiGroups: [""], apiVersions: [v1], resources: [pods/ephemeralcontainers], operations: [UPDATE]}
+  validations:
+  - expression: request.subResource != 'exec' || dyn(object).?container.orValue('') != 'juneau-address-check'
+    reason: Forbidden
+    message: no command may run in the init container juneau-address-check (read its log instead)
+  - expression: >-
+      request.subResource == 'exec'
+      || !oldObject.spec.?initContainers.orValue([]).exists(each, each.name == 'juneau-address-check')
+      || !isCIDR(oldObject.metadata.?annotations[?'admitted.juneau.loutres.me/cidr'].orValue(''))
+      || isIP(oldObject.status.?podIP.orValue(''))
+      && cidr(oldObject.metadata.annotations['admitted.juneau.loutres.me/cidr']).containsIP(ip(oldObject.status.podIP))
+    reason: Forbidden
+    message: with tenancy.addressCheck, a Pod gets an ephemeral container only while it has an address of its Subnet
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: juneau-tenancy-address-check}
+spec: {policyName: juneau-tenancy-address-check, validationActions: [Deny]}
 ---
 # The kubelet dials the host of a probe or hook, and the server of an inline volume, as root in the node's network.
 # Pod Security `baseline` admits such volumes, and before Kubernetes 1.34 also the host.

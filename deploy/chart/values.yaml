@@ -21,6 +21,8 @@ tenancy:
   strict: false
   allowedServers: []  # if strict: the syslog sinks, and servers for DNS and NTP, that Vpcs may name; HOST[:PORT] or CIDR[:PORT]
   allowSubnetOverlap: false  # if strict: let new Subnets overlap the cluster's Pod and Service CIDRs, and its nodes
+  deletePodsOutsideSubnet: true  # if strict: delete a Pod that a node has started without juneau's CNI plugin
+  addressCheck: false  # if strict: an init container with initImage keeps such a Pod's containers from starting
 
 networkPolicy:
   audit: false  # true: only count what NetworkPolicies deny in Subnets; see docs/operate/network-policy.md
@@ -39,7 +41,7 @@ podMonitors:
 # true: `helm template` prints Helm's hooks too. For Argo CD, which runs them as hooks; see docs/operate/install.md.
 renderHooks: false
 
-# An image with sh, for the init container that writes files such as chrony.conf into Pods. Default: busybox.
+# An image with sh, for the init containers that write files such as chrony.conf into Pods, and check their addresses. Default: busybox.
 initImage: ""
 
 # Third-party services: a name, and an image that has the Python packages at its root. Needs Kubernetes 1.35.
@@ -60,7 +62,8 @@ node:
   metricsPort: 9477  # TCP; also for probes
   mtu: 0  # of Pods in Subnets; 0: that of the node's interface, less 50
   cniConfDir: /etc/cni/net.d
-  cniBinDir: /opt/cni/bin
+  cniBinDir: /opt/cni/bin  # where the cluster's own CNI plugin is; on GKE: /home/kubernetes/bin
+  trustCniBinDir: false  # true: the container runtime searches cniBinDir, although that plugin is in another directory
   drainSeconds: 20  # how long connections to services may stay with a daemon that is replaced
   updateStrategy: Handover  # the new daemon starts beside the old one; Recreate: after it, and services pause
   maxUnavailable: 1  # how many daemons are replaced at once: a number or a percentage

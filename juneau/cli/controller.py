@@ -26,7 +26,7 @@ from juneau.cli.cidr_options import (
 )
 from juneau.cli.lab import Services
 from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
-from juneau.cli.terminal_output import FAILED, LogLevel, fail, handled
+from juneau.cli.terminal_output import FAILED, USAGE, LogLevel, fail, handled
 from juneau.cli.third_party_service_flags import ServiceAddresses, service_addresses
 from juneau.model.domain_patterns import CLUSTER_DOMAIN
 
@@ -76,6 +76,16 @@ def controller(
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
     caller_pool: CallerPool = CALLER_POOL,
+    startup_taint: Annotated[
+        str, typer.Option(envvar="JUNEAU_STARTUP_TAINT", help="The same as for `juneau node`.")
+    ] = "",
+    keep_pods: Annotated[
+        bool,
+        typer.Option(
+            "--keep-pods-outside-subnet",
+            help="With --strict-tenancy: do not delete Pods that have started outside their Subnet.",
+        ),
+    ] = False,
 ) -> None:
     """Run the controllers of a cluster.
 
@@ -89,6 +99,8 @@ def controller(
     installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, caller_pool=parse_caller_pool(caller_pool))
+    installation = replace(installation, startup_taint=startup_taint)
+    installation = replace(installation, deletes_pods_outside_subnet=not keep_pods)
     try:
         _run(run(ClusterConnection(kubeconfig), installation, namespace, health_port=health_port))
     except LeadershipLost as error:
@@ -112,7 +124,7 @@ def webhook(
     ] = None,
     init_image: Annotated[
         str,
-        typer.Option(help="An image with sh, which writes files of services into Pods. Default: busybox."),
+        typer.Option(help="An image with sh, for juneau's init containers in Pods. Default: busybox."),
     ] = "",
     log_level: LogLevel = "",
     extra_service_cidr: ExtraServiceCidrs = None,
@@ -122,11 +134,21 @@ def webhook(
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
     service_address: ServiceAddresses = None,
+    address_check: Annotated[
+        bool,
+        typer.Option(
+            "--address-check",
+            help="With --strict-tenancy: give Pods an init container that fails outside their Subnet.",
+        ),
+    ] = False,
 ) -> None:
     """Serve the admission webhooks of a cluster."""
     from juneau.control.store.cluster_connection import ClusterConnection
     from juneau.control.webhooks.certificate_rotation import NAME
     from juneau.control.webhooks.server import run
+
+    if address_check and not strict:
+        fail("--address-check: has no effect without --strict-tenancy", USAGE)
 
     installation = _installation(
         service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services, service_address
@@ -134,6 +156,7 @@ def webhook(
     installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, init_image=init_image or installation.init_image)
+    installation = replace(installation, checks_addresses=address_check)
     hosts = host or [f"{NAME}.{namespace}.svc"]
     _run(run(ClusterConnection(kubeconfig), installation, namespace, (address, port), hosts))
 

@@ -1,6 +1,6 @@
 """Requests that the chart's ValidatingAdmissionPolicies must admit or refuse, for any API server.
 
-Writes are dry runs. No Pod has an address, so a proxy request that is admitted dials nothing.
+Writes are dry runs. A proxy request that is admitted dials nothing, because its Pod has no address.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from juneau.control.store.interface import StoreError
 from tests.waiting import until
 
 STRICT: Final = Path(__file__).parents[2] / "deploy/chart/strict-tenancy.yaml"
+POD_DELETION: Final = STRICT.with_name("pod-deletion.yaml")
 J: Final = "juneau.loutres.me/"
 OURS: Final = f"/apis/{J}v1alpha1"
 SERVICES: Final = "/api/v1/namespaces/default/services"
@@ -345,9 +346,56 @@ async def check_tenants(plane: ControlPlane) -> None:
                 await _check(admin, _labels())
                 node = await admin.request("GET", "/api/v1/nodes/own")
                 await _check(admin, _proofs(node["metadata"]["uid"]))
+                await _check_pods_outside_subnet(plane, admin)
             finally:
                 plane.kubectl("delete", "-f", str(STRICT))
                 await until(lambda: follows(ADMITTED))
+
+
+async def _check_pods_outside_subnet(plane: ControlPlane, admin: Connection) -> None:
+    """The controller may delete only `outside`. These Pods have no node, so nothing is dialled."""
+    pods = "/api/v1/namespaces/selected/pods"
+    addresses = {"outside": "10.244.1.9", "right": "10.80.0.9", "waiting": "", "earlier": "10.244.1.9"}
+    stored = [(pods, _pod("earlier", "red"))]
+    for name in ("outside", "right", "waiting"):
+        pod = _pod(name, "red", initContainers=[{"name": "juneau-address-check", "image": "none"}])
+        pod["metadata"]["annotations"][f"admitted.{J}cidr"] = "10.80.0.0/24"
+        stored.append((pods, pod))
+
+    dry = {"dryRun": ["All"]}
+    spared = ("right", "waiting", "earlier", "web")
+    deletions = [Attempt("juneau-pod-deletion", "DELETE", f"{pods}/{name}", dry) for name in spared]
+    deletions.append(Attempt(ADMITTED, "DELETE", f"{pods}/outside", dry))
+
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(_stored(admin, *stored))
+        for name, address in addresses.items():
+            status = {"status": {"podIP": address}}
+            await admin.request("PATCH", f"{pods}/{name}/status", status, content_type=MERGE)
+        await _check(admin, _beside_address_check(pods))
+
+        plane.kubectl("apply", "-f", str(POD_DELETION))
+        stack.callback(plane.kubectl, "delete", "-f", str(POD_DELETION))
+        controller = await stack.enter_async_context(
+            ClusterConnection(plane.service_account("juneau-controller"))
+        )
+
+        async def is_enforced() -> bool:
+            return "juneau-pod-deletion" in await outcome(controller, deletions[0])
+
+        await until(is_enforced)
+        await _check(controller, iter(deletions))
+
+
+def _beside_address_check(pods: str) -> Iterator[Attempt]:
+    policy = "juneau-tenancy-address-check"
+    debug = {"spec": {"ephemeralContainers": [{"name": "debug", "image": "none"}]}}
+    for name, expected in (("right", ADMITTED), ("web", ADMITTED), ("outside", policy), ("waiting", policy)):
+        yield Attempt(expected, "PATCH", f"{pods}/{name}/ephemeralcontainers", debug)
+
+    run = f"{pods}/right/exec?command=true&stdout=true"
+    yield Attempt(policy, "POST", f"{run}&container=juneau-address-check")
+    yield Attempt(".*does not have a host assigned.*", "POST", run)
 
 
 def _labels() -> Iterator[Attempt]:

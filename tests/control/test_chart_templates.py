@@ -74,6 +74,35 @@ def test_pod_ranges_and_the_overlap_of_subnets_go_to_both_deployments() -> None:
         assert text.count(f"- {flag}\n") == 2
 
 
+def test_the_controller_may_delete_pods_only_if_it_is_to() -> None:
+    assert "juneau-pod-deletion" not in template().stdout
+
+    # The value is missing after `helm upgrade --reuse-values`.
+    for value, deletes in (("true", True), ("null", True), ("false", False)):
+        text = template(f"--set=tenancy.strict=true,tenancy.deletePodsOutsideSubnet={value}").stdout
+        assert ("juneau-pod-deletion" in text) == deletes
+        assert ("--keep-pods-outside-subnet" in text) != deletes
+        assert "--address-check" not in text
+
+
+def test_the_values_for_nodes_and_the_address_check_reach_their_components() -> None:
+    values = "tenancy.strict=true,tenancy.addressCheck=true,node.trustCniBinDir=true,node.startupTaint=a/b"
+    text = template(f"--set={values}").stdout
+    for once in ("- --address-check", "- --trust-cni-bin-dir", '{name: JUNEAU_STARTUP_TAINT, value: "a/b"}'):
+        assert text.count(once) == 1
+
+
+def test_no_hook_needs_a_working_cni_plugin() -> None:
+    workloads = [each for each in objects("--set=renderHooks=true") if each["kind"] in ("DaemonSet", "Job")]
+    assert {each["spec"]["template"]["spec"].get("hostNetwork") for each in workloads} == {True}
+
+
+def test_aks_leaves_each_webhook_configuration_alone() -> None:
+    configurations = [each for each in objects("--set=tenancy.strict=true") if "webhooks" in each]
+    annotations = [each["metadata"]["annotations"] for each in configurations]
+    assert annotations == [{"admissions.enforcer/disabled": "true"}] * 3
+
+
 def test_the_options_of_services_go_only_to_the_components_that_need_them() -> None:
     text = template("--set=serviceSecrets.a=keys,serviceWorkers.a=2,serviceAddresses.b=169.254.200.1").stdout
     for once in ("--service-workers=a=2", "--service-secret=a=/etc/juneau/secrets/a", 'secretName: "keys"'):
@@ -120,6 +149,7 @@ def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> No
         ("--set=podCidr=10.0.0.0/8", "podCidr"),
         ("--set=extraPodCIDRs={fd00::/64}", "extraPodCIDRs"),
         ("--set=tenancy.allowSubnetOverlap=true", "without tenancy.strict"),
+        ("--set=tenancy.addressCheck=true", "without tenancy.strict"),
         ("--set=serviceCIDR=fd00::/108", "serviceCIDR"),
         ("--set=image.repository=juneau:1", "repository"),
         ("--set=image.digest=latest", "digest"),

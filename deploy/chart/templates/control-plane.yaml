@@ -50,11 +50,17 @@ spec:
         {{- if eq $part "controller" }}
         - --health-port=8081
         - --caller-pool={{ $.Values.callerPool | default "240.0.0.0/6" }}
+        {{- if not (dig "deletePodsOutsideSubnet" true ($.Values.tenancy | default dict)) }}
+        - --keep-pods-outside-subnet
+        {{- end }}
         ports: [{name: health, containerPort: 8081}]
         readinessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, timeoutSeconds: 5}
         livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 30, timeoutSeconds: 15}
         {{- else }}
         {{- include "juneau.serviceAddresses" $ }}
+        {{- if dig "addressCheck" false ($.Values.tenancy | default dict) }}
+        - --address-check
+        {{- end }}
         {{- with $.Values.initImage }}
         - --init-image={{ . }}
         {{- end }}
@@ -66,8 +72,16 @@ spec:
         livenessProbe: {httpGet: {path: /healthz, port: https, scheme: HTTPS}, periodSeconds: 30, timeoutSeconds: 15}
         lifecycle: {preStop: {sleep: {seconds: 5}}}  # until API servers stop sending requests to it
         {{- end }}
+        {{- $env := list }}
         {{- if $.Values.serviceEnv }}
-        env: [{{ include "juneau.serviceEnv" $ }}]
+        {{- $env = append $env (include "juneau.serviceEnv" $) }}
+        {{- end }}
+        {{- /* Not --startup-taint, which older images would refuse. */}}
+        {{- if and (eq $part "controller") $.Values.node.startupTaint }}
+        {{- $env = append $env (printf "{name: JUNEAU_STARTUP_TAINT, value: %q}" $.Values.node.startupTaint) }}
+        {{- end }}
+        {{- with $env }}
+        env: [{{ join ", " . }}]
         {{- end }}
         {{- include "juneau.restricted" $ | nindent 8 }}
         resources: {{ toJson $values.resources }}

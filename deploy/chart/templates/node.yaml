@@ -93,6 +93,9 @@ spec:
         - --mtu={{ int .mtu }}
         - --cni-conf-dir=/host/etc/cni/net.d
         - --cni-bin-dir=/host/opt/cni/bin
+        {{- if .trustCniBinDir }}
+        - --trust-cni-bin-dir
+        {{- end }}
         - --worker-memory={{ int .workerMemoryMiB }}
         - --drain={{ int .drainSeconds }}
         - --respawn

@@ -1,5 +1,9 @@
 {{- if dig "strict" false (.Values.tenancy | default dict) }}
 {{ .Files.Get "strict-tenancy.yaml" }}
+{{- if dig "deletePodsOutsideSubnet" true .Values.tenancy }}
+---
+{{ .Files.Get "pod-deletion.yaml" }}
+{{- end }}
 ---
 # Node daemons reload this file, so a change restarts none of them.
 apiVersion: v1

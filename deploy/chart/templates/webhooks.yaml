@@ -2,7 +2,9 @@
 # are matched. Other Pods, kube-system and juneau's own Pods never depend on it.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
-metadata: {name: juneau}
+metadata:
+  name: juneau
+  annotations: {admissions.enforcer/disabled: "true"}  # or AKS changes the selectors, and Helm 4 fails on the conflict
 webhooks:
 - name: networks.juneau.loutres.me
   clientConfig: &mutate {service: {namespace: juneau-system, name: juneau-webhook, path: /mutate}}
@@ -51,7 +53,8 @@ webhooks:
     expression: oldObject.metadata.?annotations[?'juneau.loutres.me/subnet'].orValue('default') != 'default'
   - name: spec-or-our-annotations-change
     expression: >-
-      object.spec != oldObject.spec || ['juneau.loutres.me/subnet', 'juneau.loutres.me/probe-ports'].exists(key,
+      object.spec != oldObject.spec
+      || ['juneau.loutres.me/subnet', 'juneau.loutres.me/probe-ports', 'admitted.juneau.loutres.me/cidr'].exists(key,
       object.metadata.?annotations[?key] != oldObject.metadata.?annotations[?key])
 - name: namespaced-pods.juneau.loutres.me
   clientConfig: *mutate
@@ -105,7 +108,9 @@ webhooks:
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
-metadata: {name: juneau}
+metadata:
+  name: juneau
+  annotations: {admissions.enforcer/disabled: "true"}  # or AKS changes the selectors, and Helm 4 fails on the conflict
 webhooks:
 - name: networks.juneau.loutres.me
   clientConfig: &validate {service: {namespace: juneau-system, name: juneau-webhook, path: /validate}}

@@ -14,8 +14,8 @@ from typing import Annotated, Final
 import typer
 
 from juneau.cli.dns_debug_commands import VpcOption, type_number
-from juneau.cli.kubectl import describe as objects
 from juneau.cli.kubectl import (
+    cni_events,
     describe_as_tenant,
     dns_query,
     egress_holders,
@@ -25,6 +25,7 @@ from juneau.cli.kubectl import (
     system_pod_checks,
     virtual_service_checks,
 )
+from juneau.cli.kubectl import describe as objects
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
 from juneau.cli.kubectl.findings_report import Fact, report
 from juneau.cli.kubectl.sysdump import write
@@ -175,6 +176,8 @@ def audit(
     if nodes and no_nodes:
         fail("--node and --no-nodes exclude each other", USAGE)
     found = list(objects.audit(cluster))
+    cni_warnings, cni_findings = cni_events.find(cluster)
+    found = cni_findings + found  # they explain why daemons are not ready
     compared: list[Fact] = []
     if not no_nodes:
         compared, differences = node_comparison.compare(cluster, _chosen(cluster, nodes))
@@ -186,6 +189,7 @@ def audit(
     counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
     notes = (("note", text) for text in open_vpcs(cluster.objects))
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
+    facts += cni_warnings
     report([*facts, *objects.almost_full(cluster), *encryption_warning.warnings(cluster)], found, output)
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector, generate_latest
 from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
 
 from juneau import __version__
 from juneau.control.api.conversion.recorded_addresses import subnet_of, vpc_of
@@ -44,6 +45,9 @@ class ControllerMetrics:
         manager.on_reconciled = self._observe
         for kind in manager.controllers:  # `increase` misses the first error of a new series
             self._results.labels(kind, "error")
+
+    def add(self, collector: Collector) -> None:
+        self._registry.register(collector)
 
     def text(self) -> bytes:
         began = time.monotonic()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from ipaddress import IPv4Address
-from typing import Any
+from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import Refusal
@@ -44,6 +44,8 @@ from juneau.control.controllers.base import (
 from juneau.control.store.interface import Conflict
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_VPC
+
+POD_NOT_IN_SUBNET: Final = "PodNotInSubnet"
 
 
 class PodController(Controller[Pod]):
@@ -295,7 +297,7 @@ def _ready_condition(subnet: str, address: str, claim: AllocationClaim | None, p
     if pod is not None and pod.status.pod_ip not in ("", address):
         # The Pod was started without juneau's CNI plugin.
         text = f"{pod} has {pod.status.pod_ip} of another network, and is not in Subnet {subnet}"
-        return ready(False, "PodNotInSubnet", f"{text}: delete it, and the next one will be")
+        return ready(False, POD_NOT_IN_SUBNET, f"{text}: delete it, and the next one will be")
 
     return ready(True, "ReconcileSucceeded")
 

@@ -13,10 +13,12 @@ from uuid import uuid4
 from aiohttp import web
 
 from juneau.control.api.cluster_settings import Installation
+from juneau.control.api.resources import Resource
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap, check_settings, resources
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager
 from juneau.control.controllers.metrics import ControllerMetrics
+from juneau.control.controllers.pods_outside_subnet import PodsOutsideSubnet
 from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.control.http_connection_limits import RUNNER_OPTIONS, ConnectionQuota, QuotaListener
 from juneau.control.store import cached_objects
@@ -59,12 +61,21 @@ async def run(
         async def work() -> None:
             await _prepare(store, installation)
             events = ConditionEventRecorder(connection, identity)
+            pods_outside = PodsOutsideSubnet(connection, identity)
+            metrics.add(pods_outside)
+
+            def on_change(old: Resource | None, new: Resource | None) -> None:
+                events.on_change(old, new)
+                pods_outside.on_change(old, new)
+
             async with asyncio.TaskGroup() as group:
-                manager = Manager(store, CONTROLLERS, installation, events.on_change)
+                manager = Manager(store, CONTROLLERS, installation, on_change)
                 metrics.lead(manager)
                 group.create_task(manager.run())
                 group.create_task(_keep_prepared(store, installation, manager.informer))
                 group.create_task(events.run())
+                if installation.restricts_placement and installation.deletes_pods_outside_subnet:
+                    group.create_task(pods_outside.keep_deleting())
 
         await LeaderElection(connection, namespace, LEASE, identity, timings).lead(work)
 

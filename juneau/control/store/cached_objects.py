@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 from pydantic import BaseModel
 
 from juneau.control.api.manifest.exported_object_cleanup import LAST_APPLIED
+from juneau.control.api.mutation.address_check import ADMITTED_CIDR
 from juneau.control.api.resources import ANNOTATION
 from juneau.model import probe_ports
 from juneau.model.bandwidth import POD_ANNOTATIONS
@@ -37,7 +38,7 @@ strings small.
 
 def for_controller(pod: Json) -> Json:
     """Return the fields of a Pod that the controllers read."""
-    trimmed = _trimmed(pod, (*_SPEC, "schedulingGates"), _PORTS, _is_ours)
+    trimmed = _trimmed(pod, (*_SPEC, "schedulingGates"), _PORTS, _is_read_by_controller)
     for field in ("initContainers", "containers"):
         trimmed["spec"][field] = [each for each in trimmed["spec"][field] if each.get("ports")]
     return trimmed
@@ -95,6 +96,10 @@ def _only(fields: Json, names: Iterable[str]) -> Json:
 
 def _is_ours(annotation: str) -> bool:
     return annotation.startswith(ANNOTATION)
+
+
+def _is_read_by_controller(annotation: str) -> bool:
+    return _is_ours(annotation) or annotation == ADMITTED_CIDR
 
 
 def _is_read_by_node(annotation: str) -> bool:

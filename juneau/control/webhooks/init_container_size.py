@@ -1,4 +1,4 @@
-"""Lowers the CPU and memory of juneau's init container, which begins with those of the Pod's first container.
+"""Lowers the CPU and memory of juneau's init containers, which begin with those of the Pod's first container.
 
 Kubernetes cannot resize an init container, and charges a Pod at least what that requests. So a large one
 would keep the Pod's old size after a resize. For the same reason, it must not get a LimitRange's default of
@@ -11,7 +11,6 @@ import asyncio
 import logging
 from typing import Any, Final
 
-from juneau.control.api.mutation.pod_config_files import writer_of
 from juneau.control.api.resources import Pod
 from juneau.control.api.resources.quantities import quantity
 from juneau.control.store.api_requests import Connection
@@ -29,15 +28,19 @@ enough to start a shell without delay. It caps the request too, which keeps the 
 """
 
 
-async def lowered(connection: Connection, pod: Pod, deadline: float) -> Pod:
-    """Return the Pod with lower CPU and memory for juneau's init container. Return it unchanged if it has no
-    such container, if that container has no requests or limits, or if the namespace's LimitRanges cannot be
-    read by `deadline`, in the loop's time.
+async def lowered(connection: Connection, pod: Pod, given: Pod, deadline: float) -> Pod:
+    """Return `pod` with lower CPU and memory for the init containers that juneau has added to `given`. Return
+    it unchanged if these have no requests or limits, or if the namespace's LimitRanges cannot be read by
+    `deadline`, in the loop's time.
     """
-    writer = writer_of(pod.spec)
-    resources = (writer.model_extra or {}).get("resources") if writer else None
-    if writer is None or not resources:
+    given_names = {container.name for container in given.spec.init_containers}
+    added = [container for container in pod.spec.init_containers if container.name not in given_names]
+
+    # All of them begin with the same amounts.
+    resources = (added[0].model_extra or {}).get("resources") if added else None
+    if not resources:
         return pod
+
     try:
         async with asyncio.timeout_at(deadline):
             path = f"/api/v1/namespaces/{pod.namespace}/limitranges"
@@ -45,11 +48,14 @@ async def lowered(connection: Connection, pod: Pod, deadline: float) -> Pod:
         rules = [rule for each in found["items"] for rule in each["spec"].get("limits") or ()]
         rules = [rule for rule in rules if rule["type"] == "Container"]
         capped = _capped(resources, [rule.get("min", {}) for rule in rules])
-        small = writer.model_copy(update={"resources": _without_defaults(capped, pod, rules)})
+        small = {"resources": _without_defaults(capped, pod, rules)}
     except (StoreError, TimeoutError, ValueError) as error:
         log.warning("%s: its init container stays as large as its first: %s", pod, str(error) or "timed out")
         return pod
-    containers = [small if each is writer else each for each in pod.spec.init_containers]
+
+    containers = [
+        each.model_copy(update=small) if each in added else each for each in pod.spec.init_containers
+    ]
     return pod.model_copy(update={"spec": pod.spec.model_copy(update={"init_containers": containers})})
 
 

@@ -26,8 +26,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.manifest.allowlists import received_nulls
 from juneau.control.api.manifest.cidr_normalization import corrections
-from juneau.control.api.mutation import copied_pod_probe_ports, node_placement
-from juneau.control.api.mutation.pod_config_files import writer_of
+from juneau.control.api.mutation import address_check, copied_pod_probe_ports, node_placement
 from juneau.control.api.resources import (
     BY_KIND,
     KINDS,
@@ -71,6 +70,10 @@ _POLL_S: Final = 0.05
 _CHANGED_AFTER_MUTATION: Final = Refusal(
     "it lacks DNS settings, variables or files of its Subnet",
     "another webhook may have changed it after juneau's: write that change into the manifest",
+)
+_CHECK_DISPLACED: Final = Refusal(
+    f"init container {address_check.NAME} must finish before any other container starts",
+    "another webhook has moved or changed it after juneau's: give that one reinvocationPolicy Never",
 )
 _PATCHED_METADATA: Final = ("labels", "annotations", "finalizers")
 _MAX_REFRESHES: Final = 32
@@ -179,8 +182,11 @@ class Reviewer:
         except (StoreError, ValueError) as error:
             return _refusal(str(error))
         # Validation comes after all mutating webhooks, so a new Pod should have our additions by now.
-        if not mutates and old is None and _lacks_additions(new, admitted):
-            warnings.append(_CHANGED_AFTER_MUTATION)
+        if not mutates and old is None and isinstance(new, Pod) and isinstance(admitted, Pod):
+            if address_check.is_displaced(new):
+                return _refusal(f"{new}: {_CHECK_DISPLACED}")
+            if _lacks_additions(new, admitted):
+                warnings.append(_CHANGED_AFTER_MUTATION)
 
         mutated = admitted if mutates else None
         return await run(tenant, lambda: _allowed(received, new, old, mutated, warnings))
@@ -214,9 +220,8 @@ class Reviewer:
         # These mutations of a new Pod may wait for the API server, which the rules cannot.
         if mutates and isinstance(admitted, Pod) and old is None:
             admitted = await probe_mutation.choose(self._informer, admitted, deadline)
-            if self._connection and isinstance(new, Pod) and writer_of(new.spec) is None:
-                # The Pod came without juneau's init container. If it has one now, lower its CPU and memory.
-                admitted = await init_container_size.lowered(self._connection, admitted, deadline)
+            if self._connection and isinstance(new, Pod):
+                admitted = await init_container_size.lowered(self._connection, admitted, new, deadline)
             if self._placement and not admitted.is_in_cluster_network:
                 # During an upgrade, parts of the previous release may still require their Pod affinity.
                 admitted = await self._placement.with_fallback(admitted, deadline)
@@ -345,14 +350,19 @@ class Reviewer:
             return False
 
 
-def _lacks_additions(new: Resource | None, mutated: Resource | None) -> bool:
-    """Return whether `new` is a Pod that has passed the mutating webhooks, and that ours would still change.
+def _lacks_additions(new: Pod, mutated: Pod) -> bool:
+    """Return whether our webhook would still change `new`, which has passed the mutating webhooks.
 
-    The node affinity does not count: during an upgrade, a replica of 0.6.0 may have mutated the Pod.
+    The node affinity and the address check do not count: during a rollout, a replica that does not add them
+    may have mutated the Pod.
     """
-    if mutated is new or not isinstance(new, Pod):
+    if mutated is new:
         return False
-    return mutated != new.model_copy(update={"spec": node_placement.on_ready_node(new.spec)})
+
+    def compared(pod: Pod) -> object:
+        return pod.subnet, node_placement.on_ready_node(address_check.without_container(pod).spec)
+
+    return compared(mutated) != compared(new)
 
 
 def _too_large(objects: Objects, request: Mapping[str, Any]) -> str:

@@ -12,6 +12,7 @@ from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.node_proofs import has_juneau
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.mutation import address_check
 from juneau.control.api.resources import (
     ANNOTATION,
     AllocationLease,
@@ -37,6 +38,9 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
     yield from bandwidth.refusals(new, old)
     if old is not None:
         yield from _changed_annotations(new, old)
+        if address_check.container_of(new.spec) != address_check.container_of(old.spec):
+            cause = f"init container {address_check.NAME} cannot be changed"
+            yield Refusal(cause, "name only your own containers, or delete the Pod and create it again")
         return
     for key, (what, hint) in _UNSUPPORTED.items():
         if new.metadata.annotation(key):

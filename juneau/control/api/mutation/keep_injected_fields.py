@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.mutation import node_placement, pod_config_files, pod_subnet_and_dns
+from juneau.control.api.mutation import address_check, node_placement, pod_config_files, pod_subnet_and_dns
 from juneau.control.api.resources import ANNOTATION, Container, Pod
 
 _T = TypeVar("_T")
@@ -28,6 +28,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
         return pod
     if not pod.metadata.annotation("subnet"):
         pod = pod.with_metadata(annotations=pod.metadata.annotations | {f"{ANNOTATION}subnet": subnet.name})
+    pod = address_check.with_record(pod, address_check.recorded_cidr(old))
     if pod.spec == old.spec:
         return pod
     ours = {
@@ -44,11 +45,12 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
         return _with(container, env=env, volume_mounts=mounts)
 
     first = list(map(restored, pod.spec.init_containers))
-    writer = pod_config_files.writer_of(old.spec)
-    if writer:
-        given = next((each for each in first if each.name == writer.name), writer)  # its image may change
+    added = (address_check.container_of(old.spec), pod_config_files.writer_of(old.spec))
+    for container in filter(None, added):
+        # Its image may have changed, which the admission rules judge.
+        given = next((each for each in first if each.name == container.name), container)
         first = [each for each in first if each is not given]
-        first.insert(old.spec.init_containers.index(writer), given)
+        first.insert(old.spec.init_containers.index(container), given)
     spec = _with(
         pod.spec,
         init_containers=first,

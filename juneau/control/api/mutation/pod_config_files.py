@@ -60,7 +60,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
         commands.append(f"printf %s {shlex.quote(text)} > {shlex.quote(f'/{volume}/{name}')}")
     first = [_with_mounts(each, volumes) for each in spec.init_containers if each is not writer]
     if files:  # other webhooks may have changed an earlier writer, for example its image
-        writer = (writer or _writer(spec, image)).model_copy(
+        writer = (writer or init_container(WRITER, spec, image)).model_copy(
             update={"command": ["sh", "-c", " && ".join(commands)]}
         )
         first.insert(0, _with_mounts(writer, {f"/{volume}": volume for volume in volumes.values()}))
@@ -73,7 +73,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
     )
 
 
-def _writer(spec: PodSpec, image: str) -> Container:
+def init_container(name: str, spec: PodSpec, image: str) -> Container:
     """Return a new init container, with the requests and limits of the Pod's first container.
 
     So each LimitRange and ResourceQuota that admits the Pod admits this container too. The Pod keeps its QoS
@@ -85,9 +85,9 @@ def _writer(spec: PodSpec, image: str) -> Container:
     for bound in ("requests", "limits"):
         amounts = own.get(bound)
         if amounts:
-            resources[bound] = {name: amounts[name] for name in _SHARED if name in amounts}
+            resources[bound] = {key: amounts[key] for key in _SHARED if key in amounts}
     return Container.model_validate(
-        {"name": WRITER, "image": image, "securityContext": _RESTRICTED, "resources": resources}
+        {"name": name, "image": image, "securityContext": _RESTRICTED, "resources": resources}
     )
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.mutation import node_placement, pod_config_files
+from juneau.control.api.mutation import address_check, node_placement, pod_config_files
 from juneau.control.api.resources import (
     ANNOTATION,
     Container,
@@ -47,6 +47,10 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
 
     A Pod outside juneau's Vpcs gets at most the annotation that names its namespace's Subnet.
     """
+    # A copy of a Pod may bring the check of another Subnet, which would block it.
+    earlier_check = address_check.container_of(pod.spec)
+    pod = address_check.without_container(pod)
+
     if pod.spec.host_network or _MIRROR_POD_ANNOTATION in pod.metadata.annotations:
         return pod
 
@@ -61,6 +65,11 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
     spec = pod_config_files.with_files(spec, files, installation.init_image)
     if installation.restricts_placement:
         spec = node_placement.on_ready_node(spec)
+        pod = address_check.with_record(pod, str(subnet.spec.cidr))
+        if installation.checks_addresses:
+            spec = address_check.with_container(
+                spec, subnet.spec.cidr, installation.init_image, earlier_check
+            )
     return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
 
 
