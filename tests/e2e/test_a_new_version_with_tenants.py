@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -37,6 +36,7 @@ VALUES = {
     "serviceSecrets": {},
     "serviceAddresses": {},
 }
+CHECKING = {"tenancy": {"strict": True, "addressCheck": True}}
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def _is_ours(endpoint_slice):
 
 
 @contextmanager
-def _admitting_all_pods(cluster, say, *, cut_connections=0):
+def _admitting_all_pods(cluster, say):
     """Submit Pods all the time, with and without a node. None may be refused or get a warning."""
     nodes = ["", *(node.name for node in cluster.nodes)]
     text = json.dumps(
@@ -121,9 +121,8 @@ def _admitting_all_pods(cluster, say, *, cut_connections=0):
     lines = answers.result()
     failures = [line for line in lines if line != "pod/trial created (server dry run)"]
     say(f"{len(lines)} Pods were submitted, and {len(failures)} failed")
-    assert len(lines) > cut_connections >= len(failures), failures
-    for line in failures:
-        assert re.search("failed to call webhook: .*(closed .*connection|EOF|connection reset)", line)
+    assert lines
+    assert failures == []
 
 
 def _start(cluster, name):
@@ -146,11 +145,10 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     old = _start(earlier, "old")
     _expose(earlier)
     before = _tenant_state(earlier)
-    assert before["Pod", "old"]["content"]["affinity"].keys() == {"podAffinity"}
+    assert before["Pod", "old"]["content"]["affinity"].keys() == {"nodeAffinity"}
 
-    # The two webhooks of 0.6.0 do not drain, so each may exit under the review that is in flight.
-    with _admitting_all_pods(earlier, say, cut_connections=2):
-        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **VALUES)
+    with _admitting_all_pods(earlier, say):
+        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **(VALUES | CHECKING))
         _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
@@ -165,7 +163,8 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     for manifest in (old, new):
         earlier.kubectl("apply", "-f=-", text=json.dumps(manifest))
     before = _tenant_state(earlier)
-    assert before["Pod", "new"]["content"]["affinity"].keys() == {"nodeAffinity"}
+    assert before["Pod", "new"]["content"]["initContainers"][0]["name"] == "juneau-address-check"
+    assert "initContainers" not in before["Pod", "old"]["content"]
 
     # Node pools can change to the operator's key one by one.
     earlier.kubectl(
@@ -180,4 +179,5 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     assert _tenant_state(earlier) == before
     assert "I am ada" in _call(earlier, "ada", "ada")
     assert "Could not resolve host" in _call(earlier, "ada", "bob")
+    earlier.kubectl("apply", "-f=-", text=json.dumps(new))
     _start(earlier, "last")

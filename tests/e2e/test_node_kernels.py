@@ -27,7 +27,10 @@ def test_the_guides_command_runs_doctor_on_a_chosen_node(juneau, monkeypatch):
     node = juneau.nodes[1].name
     monkeypatch.setenv("NODE", node)
     monkeypatch.setenv("IMAGE", daemon_on(juneau, node, "spec.containers[0].image"))
-    assert "ok    BPF programs: the kernel accepts them" in follow(juneau, "check a node")
+    printed = follow(juneau, "check a node")
+    assert "ok    BPF programs: the kernel accepts them" in printed
+    assert "ok    CNI plugins" in printed
+    assert "\nwarn " not in printed
 
 
 def test_a_daemon_whose_programs_are_rejected_writes_an_event(juneau):

@@ -49,7 +49,7 @@ def as_team(cluster, *objects, options=()):
 
 
 def in_pod(cluster, tenant, name, *command):
-    return cluster.kubectl("exec", f"-n={tenant}", name, "--", *command, check=False).strip()
+    return cluster.kubectl("exec", "--quiet", f"-n={tenant}", name, "--", *command, check=False).strip()
 
 
 def greeting(cluster, tenant, name):
