@@ -174,6 +174,7 @@ class Daemon:
         if settings.cni is not None:
             mtu = settings.plane.mtu
             self._cni = CniService(settings.cni, self._store, reconciler, node=settings.name, mtu=mtu)
+            self._cni.report_to(self.node)
             self._cni.start(cni_listener)
         elif cni_listener is not None:
             cni_listener.close()
