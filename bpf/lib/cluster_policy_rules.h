@@ -10,6 +10,7 @@
 #ifndef JUNEAU_CLUSTER_POLICY_RULES_H
 #define JUNEAU_CLUSTER_POLICY_RULES_H
 
+#include "callers.h"
 #include "frame_actions.h"
 #include "maps.h"
 #include "name_grants.h"
@@ -58,12 +59,14 @@ static __always_inline const struct cluster_pod *pod_at(const struct cluster_pol
 	return found ? &found->pod : FIELD(policies, unknown);
 }
 
-/* Whether a peer without a route is a link-local service or an external client. Otherwise its route is missing. */
+/* Whether a peer without a route is a link-local service, a caller address or an external client.
+ * Otherwise its route is missing.
+ */
 static __always_inline int is_outside_subnets(__be32 ip)
 {
 	struct packet *packet = scratch_of(packet);
 
-	return bpf_ntohl(ip) >> 16 == (169 << 8 | 254) || (packet && packet->has_host_client);
+	return bpf_ntohl(ip) >> 16 == (169 << 8 | 254) || is_caller_address(ip) || (packet && packet->has_host_client);
 }
 
 /* Set `work->own` and `work->peer`; the latter has no Subnet if it is outside of all. Returns 0 on failure. */

@@ -176,6 +176,24 @@ def test_a_client_with_the_providers_snat_address_gets_no_exception(scene):
     assert scene.call(scene.at_snat_address, ENDPOINT) == "policy_egress"
 
 
+def test_a_caller_address_is_no_pod_with_unknown_labels(scene):
+    def put_provider(**callers):
+        service = objects.service(
+            PROVIDER, TO_PROVIDER, (443, 80), [scene.provider.ip], shared=True, **callers
+        )
+        scene.world.put(objects.vpc(PROVIDER, is_provider=True, **callers), *service)
+
+    scene.world.put(objects.vpc(OWN, consume=True, caller_range=IPv4Network("240.1.16.0/20")))
+    put_provider(caller_addresses=True)
+    try:
+        scene.put(ingress("Deny", app("other")), subject=app("provider"))
+        assert scene.call(scene.client, ENDPOINT) == "to_backend"
+        assert scene.call(scene.other, ENDPOINT) == "policy_egress"
+    finally:
+        put_provider()
+        scene.world.put(objects.vpc(OWN, consume=True))
+
+
 def test_a_backend_in_the_pod_cidr_without_a_target_ref_matches_deny_rules(scene):
     scene.put(egress("Deny", {"namespaces": SYSTEM}))
     assert scene.call(scene.client, TO_UNNAMED_POD) == "policy_egress"
