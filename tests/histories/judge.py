@@ -1,0 +1,268 @@
+"""Compares what the rig has observed with the model. It sends nothing, and imports nothing of juneau.
+
+At any time, a payload may arrive only where a recent configuration allows it. Once all nodes have caught up,
+traffic must equal the model: what is allowed passes, and what is revoked has ended.
+"""
+
+from dataclasses import replace
+from itertools import islice, product
+
+from tests.histories.excuses import Excuse
+from tests.histories.model import policies
+from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, inside
+from tests.histories.model.config import DEFAULT, Config, Grade
+from tests.histories.model.paths import CallerRange, paths, service_dialled_by
+from tests.histories.model.probes import Probe
+from tests.histories.model.routes import route
+from tests.histories.model.services import selected_pods
+from tests.histories.steps import Finding
+
+_MIXTURES = 3_000
+_ANY_CLIENT_PORT = 40_000
+
+
+class Judge:
+    def __init__(self, timeline, counts, caller_ranges_of):
+        """`caller_ranges_of` takes the life of a Vpc. Ranges are random, so the model cannot know them."""
+        self._caller_ranges_of = caller_ranges_of
+        self.previous_release_nodes = set()
+        """The nodes that have run the previous release since the nodes last agreed."""
+        self._timeline = timeline
+        self._counts = counts
+        self._allowed = set()
+
+    def matching_paths(self, config, probe, receiver, source, *, is_open=True):
+        found = paths(config, probe, is_open)
+        return [path for path in found if path.receiver == receiver and self._has_source(path, source)]
+
+    def _has_source(self, path, source):
+        if isinstance(path.source, CallerRange):
+            return inside(source, *self._caller_ranges_of(path.source.vpc_life))
+        return inside(source, path.source)
+
+    def _grade(self, config, probe, receiver, source, *, is_open=True):
+        found = self.matching_paths(config, probe, receiver, source, is_open=is_open)
+        return max((path.grade for path in found), default=Grade.NEVER)
+
+    def _pod_in_subnet(self, place):
+        pod = self._timeline.pods.get(place)
+        return pod if pod and not pod.is_ordinary else None
+
+    def _concerns_a_vpc(self, *places):
+        return any(map(self._pod_in_subnet, places))
+
+    def _count(self, excuse):
+        self._counts[f"excused: {excuse.name}"] += 1
+
+    def describe(self, flow):
+        sender, address, port, protocol = flow.probe
+        text = f"{flow.role} flow of {self._timeline.describe(sender)} to {address}:{port}/{protocol}"
+        if flow.receiver:
+            text += f", last seen by {self._timeline.describe(flow.receiver)} from {flow.source}"
+        return f"{text}; the model has {paths(self._timeline.now, flow.probe, flow.role != 'new')}"
+
+    # At any time
+
+    def check_payload(self, flow, server, source, *, is_reply=False):
+        """Raise a Finding unless the flow's client may talk to `server`, which sees it as `source`."""
+        self._counts["payloads"] += 1
+        key = self._timeline.settled_version, flow.probe, server, source
+        if key in self._allowed or not self._concerns_a_vpc(flow.probe.sender, server):
+            return
+
+        recent = self._timeline.recent
+        if any(self._grade(config, flow.probe, server, source) for config in reversed(recent)):
+            self._allowed.add(key)
+        elif is_reply and any(self._may_open_in_reverse(config, flow, server, source) for config in recent):
+            pass
+        elif any(self._may_be_reversed(config, flow, server, source) for config in recent):
+            self._count(Excuse.UDP_BEFORE_FIRST_POLICY)
+        elif server == OUTSIDE and self._may_take_pod_for_ordinary(flow.probe):
+            self._count(Excuse.POD_TAKEN_FOR_ORDINARY)
+        elif lacking := self._lacking_in_all_mixtures(flow.probe, server, source):
+            what = "a reply came from" if is_reply else "a request reached"
+            where = f"{self._timeline.describe(server)} (client {source})"
+            raise Finding(f"isolation: {what} {where} without {lacking}: {self.describe(flow)}")
+        else:
+            self._count(Excuse.MIXED_VERSIONS)
+            self._allowed.add(key)
+
+    def _lacking_in_all_mixtures(self, probe, server, source):
+        """Return the permission that no view of a node gives, or None. Two nodes may have different views."""
+
+        def is_possible(place, other_place, holds):
+            views = islice(self._timeline.mixtures(place, other_place), _MIXTURES)
+            return any(
+                holds(path) for view in views for path in self.matching_paths(view, probe, server, source)
+            )
+
+        if not is_possible(probe.sender, server, lambda path: path.route):
+            return "a path"
+        if not is_possible(probe.sender, server, lambda path: path.egress):
+            return "an egress rule"
+        if not is_possible(server, probe.sender, lambda path: path.ingress):
+            return "an ingress rule"
+        return None
+
+    def _may_take_pod_for_ordinary(self, probe):
+        """Whether the probe goes to a Service of the cluster network that selects a Pod of a Vpc."""
+        recent = self._timeline.recent
+        dialled = {service_dialled_by(config, probe) for config in recent}
+        names = {service.name for service in dialled if service and service.vpc == DEFAULT}
+        for config, name in product(recent, names):
+            service = config.get("Service", name)
+            if service and not all(pod.is_ordinary for pod in selected_pods(config, service)):
+                return True
+        return False
+
+    def _may_open_in_reverse(self, config, flow, server, source):
+        """Whether the server's datagram is allowed even if it is no reply."""
+        if flow.probe.protocol != "udp":
+            return False
+        reverse = Probe(server, source, _ANY_CLIENT_PORT, "udp")
+        return bool(self._grade(config, reverse, flow.probe.sender, flow.probe.address))
+
+    def _may_be_reversed(self, config, flow, server, source):
+        """Whether each Pod that denies the flow may take its server for the opener, and would allow that."""
+
+        def allows_reverse(place, direction, other_place, address):
+            if not self._is_older_than_policies(flow, place):
+                return False
+            pod = config.get("Pod", place)
+            others = config.get("Pod", other_place), None  # behind SNAT, selectors see no Pod
+            peers = [policies.Peer(address, _ANY_CLIENT_PORT, "udp", other) for other in others]
+            return any(policies.allows(config, pod, direction, peer) for peer in peers)
+
+        client, dialled, port, _ = flow.probe
+        for path in self.matching_paths(config, flow.probe, server, source):
+            # The client's node knows who opened a flow to a Service.
+            leaves = path.egress or (port == PORT and allows_reverse(client, "ingress", server, dialled))
+            enters = path.ingress or allows_reverse(server, "egress", client, source)
+            if path.route and leaves and enters:
+                return True
+        return False
+
+    def _is_older_than_policies(self, flow, place):
+        """Whether a UDP flow existed while no policy selected the Pod, and one did later."""
+        if flow.probe.protocol != "udp" or flow.role in ("new", "stray") or not self._pod_in_subnet(place):
+            return False
+        was_unselected = False
+        for config in self._timeline.configs[flow.first_version :]:
+            if pod := config.get("Pod", place):
+                if not policies.is_selected(config, pod):
+                    was_unselected = True
+                elif was_unselected:
+                    return True
+        return False
+
+    # Once all nodes have caught up. Each method returns how a flow differs from the model, or None.
+
+    def probe_difference(self, flow, tick):
+        """Judge a new or steady flow, whose client has sent in the burst `tick`."""
+        if flow.request_tick == tick and self._is_denied(flow):
+            return "denied traffic passes"
+
+        expected = paths(self._timeline.now, flow.probe, False)
+        if expected and flow.role == "steady":
+            expected = expected + paths(self._timeline.now, flow.probe, True)
+        if flow.reply_tick == tick or not expected or any(path.grade != Grade.MUST for path in expected):
+            return None
+        if any(self._is_older_than_policies(flow, place) for place in (flow.probe.sender, flow.receiver)):
+            self._count(Excuse.UDP_BEFORE_FIRST_POLICY)
+            return None
+        return self._unless_excused(flow, "allowed traffic fails")
+
+    def held_difference(self, flow, tick, healed_tick):
+        """Judge a flow that was open before the recent changes. Since `healed_tick`, no node has a fault."""
+        if self._is_denied(flow):
+            is_own_flow = self._may_open_in_reverse(self._timeline.now, flow, flow.receiver, flow.source)
+            if flow.request_tick == tick or (flow.reply_tick == tick and not is_own_flow):
+                return "a revoked flow goes on"
+            if not flow.is_client_reset and self._has_lost_only_its_backend(flow):
+                return self._unless_excused(flow, "the client of a removed backend is not reset")
+        elif flow.probe.protocol == "tcp" and self.was_always_allowed(flow):
+            if flow.is_client_reset or flow.is_server_reset:
+                return self._unless_excused(flow, "an allowed connection is reset")
+            if flow.reply_tick < healed_tick:
+                return self._unless_excused(flow, "an allowed connection hangs")
+        return None
+
+    def was_always_allowed(self, flow, configs=None):
+        grades = (
+            self._grade(config, flow.probe, flow.receiver, flow.source)
+            for config in configs or self._timeline.recent
+        )
+        return all(grade == Grade.MUST for grade in grades)
+
+    def _is_denied(self, flow):
+        now = self._timeline.now
+        if not self._concerns_a_vpc(flow.probe.sender, flow.receiver):
+            return False
+        if flow.role == "new":
+            return not self._grade(now, flow.probe, flow.receiver, flow.source, is_open=False)
+        is_allowed = self._grade(now, flow.probe, flow.receiver, flow.source)
+        return not is_allowed and not self._may_be_reversed(now, flow, flow.receiver, flow.source)
+
+    def _has_lost_only_its_backend(self, flow):
+        now = self._timeline.now
+        if (flow.probe.port, flow.probe.protocol) != (SERVICE_PORT, "tcp"):
+            return False
+        if not now.get("Pod", flow.probe.sender):
+            return False
+        if self.matching_paths(now, flow.probe, flow.receiver, flow.source):
+            return False
+        recent = self._timeline.recent
+        return self.was_always_allowed(flow, [_with_backends_of(recent[0], config) for config in recent])
+
+    def _unless_excused(self, flow, difference):
+        excuse = self._excuse_for(flow)
+        if excuse is None:
+            return difference
+        self._count(excuse)
+        return None
+
+    def _excuse_for(self, flow):
+        client = self._pod_in_subnet(flow.probe.sender)
+        if client is None:
+            return None
+        if self._meets_fault_of_previous_release(flow, client):
+            return Excuse.PREVIOUS_RELEASE
+        if not flow.is_held:
+            return None
+
+        recent = self._timeline.recent
+        if len({config.get("Holder", flow.source) for config in recent}) > 1:
+            return Excuse.EGRESS_ADDRESS_MOVED
+        routes = [route(config, client, flow.probe.address) for config in recent]
+        if len({"allowedDomains" in target.spec for via, target in routes if via == "natGateway"}) > 1:
+            return Excuse.DOMAINS_CHANGED
+        return None
+
+    def _meets_fault_of_previous_release(self, flow, client):
+        """These are the faults of 0.7.0 that the changelog lists as fixed."""
+        recent = self._timeline.recent
+
+        # Each Deny rule of a ClusterNetworkPolicy matches caller addresses.
+        if any(config.all("ClusterNetworkPolicy") for config in recent):
+            for path in paths(self._timeline.now, flow.probe, True):
+                backend = self._timeline.pods.get(path.receiver)
+                if isinstance(path.source, CallerRange) and backend.node in self.previous_release_nodes:
+                    return True
+
+        if not flow.is_held or client.node not in self.previous_release_nodes:
+            return False
+        if self._is_denied(flow):  # A client that only reads is not reset.
+            return flow.role == "reading"
+
+        # A connection ends when its routes change.
+        tables = {config.spec("Subnet", client.subnet).get("routeTable", client.vpc) for config in recent}
+        return len({(name, config.get("RouteTable", name)) for config in recent for name in tables}) > 1
+
+
+def _with_backends_of(earlier, config):
+    """Return `config` as if no Pod and no Service's selector had changed since `earlier`."""
+    services = {}
+    for service in config.all("Service"):
+        app = (earlier.get("Service", service.name) or service).spec["app"]
+        services[service.name] = replace(service, spec=service.spec | {"app": app})
+    return Config(config.kinds | {"Pod": earlier.kinds["Pod"], "Service": services})

@@ -1,0 +1,1 @@
+"""What the manual promises for one configuration. It imports nothing of juneau, and reads no status."""

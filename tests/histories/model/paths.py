@@ -1,0 +1,243 @@
+"""Where a probe arrives, and with which source address."""
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from tests.histories.model import addresses as at
+from tests.histories.model import names, policies, services
+from tests.histories.model.addresses import PORT, inside
+from tests.histories.model.config import DEFAULT, Grade
+from tests.histories.model.policies import Peer, allows
+from tests.histories.model.routes import has_route, route
+
+
+class CallerRange(NamedTuple):
+    vpc_life: str
+
+
+class Path(NamedTuple):
+    receiver: str
+    via: str
+    source: str | CallerRange
+    """The address or CIDR that the receiver sees."""
+    route: Grade = Grade.MUST
+    egress: Grade = Grade.MUST
+    """What the sender's policies say."""
+    ingress: Grade = Grade.MUST
+
+    @property
+    def grade(self):
+        return min(self.route, self.egress, self.ingress)
+
+    def __repr__(self):
+        grades = f"route {self.route.name}, egress {self.egress.name}, ingress {self.ingress.name}"
+        return f"<{self.via} to {self.receiver} from {self.source}: {grades}>"
+
+
+@lru_cache(maxsize=8192)
+def paths(config, probe, is_open=False):
+    """Return the Paths of which a new flow takes one; with `is_open`, those that an open flow may keep."""
+    pod = config.get("Pod", probe.sender)
+    if probe.sender == at.OUTSIDE:
+        return list(_to_node_port(config, probe, is_open, at.OUTSIDE_CLIENT))
+    if probe.sender in at.NODES:
+        return list(_from_cluster_network(config, probe, is_open, probe.sender, at.NODES[probe.sender]))
+    if pod is None:
+        return []
+    if probe.address == pod.address:
+        return [Path(pod.life, "loopback", pod.address)]
+    if pod.is_ordinary:
+        return list(_from_cluster_network(config, probe, is_open, pod.node, pod.address))
+    return list(_from_subnet(config, probe, is_open, pod))
+
+
+# Clients in a Subnet
+
+
+def _from_subnet(config, probe, is_open, pod):
+    via, target = route(config, pod, probe.address)
+    if via == "natGateway":
+        yield from _through_gateway(config, probe, pod, target)
+    elif target:
+        yield from _to_pod(config, probe, pod, via, target)
+    elif via == "apiServer" and (probe.port, probe.protocol) == (443, "tcp"):
+        egress = allows(config, pod, "egress", Peer(at.API_SERVER, PORT, "tcp"))
+        yield Path(at.OUTSIDE, via, at.NODES[pod.node], egress=egress)
+    elif service := _dialled_service(config, probe, pod.vpc, via):
+        only_on = pod.node if service.spec.get("internalLocal") and via != "node" else None
+        for backend in services.backends(config, service, probe.protocol, is_open=is_open, only_on=only_on):
+            if backend.vpc == pod.vpc:
+                yield _to_own_backend(config, probe, pod, via, backend)
+            elif backend.is_ordinary:
+                yield _to_ordinary_backend(config, probe, pod, via, backend)
+            else:
+                yield from _to_foreign_backend(config, probe, is_open, pod, via, service, backend)
+
+
+def _to_pod(config, probe, pod, via, subnet):
+    for other in config.all("Pod"):
+        if (other.address, other.subnet_life) == (probe.address, subnet.life):
+            yield _between_pods(config, pod, other, via, probe.port, probe.protocol)
+
+
+def _between_pods(config, pod, other, via, port, protocol):
+    if has_route(config, other, pod):
+        routed = Grade.MUST
+    elif other.vpc == pod.vpc:
+        routed = Grade.MAY  # the request may arrive, but no reply
+    else:
+        routed = Grade.NEVER  # each Vpc needs a route to the other, even for one-way UDP
+
+    egress = allows(config, pod, "egress", Peer(other.address, port, protocol, other))
+    ingress = allows(config, other, "ingress", Peer(pod.address, port, protocol, pod))
+    return Path(other.life, via, pod.address, routed, egress, ingress)
+
+
+def _through_gateway(config, probe, pod, gateway):
+    private = gateway.spec.get("allowedPrivateCIDRs", ())
+    if at.is_blocked(probe.address) or not inside(probe.address, at.PUBLIC_CIDR, *private):
+        return
+    if any(probe.address in vpc.spec.get("egressAddresses", ()) for vpc in config.all("Vpc")):
+        return
+
+    via = "natGateway"
+    source = at.NODES[pod.node]
+    if address := gateway.spec.get("egressAddress"):
+        is_own = address in config.spec("Vpc", pod.vpc).get("egressAddresses", ())
+        if not is_own or not config.get("Holder", address):
+            return
+        via = "egressAddress"
+        source = address
+
+    routed = Grade.MUST
+    if "allowedDomains" in gateway.spec:
+        patterns = names.patterns_at_port(gateway.spec["allowedDomains"], probe.port)
+        granting = names.granting_names(pod.vpc, patterns, probe.address)
+        if not granting:
+            return
+        via += " by name"
+        is_forwarded = any(names.is_forwarded(config, pod.vpc, name) for name in granting)
+        if not is_forwarded or policies.allows_dns(config, pod) != Grade.MUST:
+            routed = Grade.MAY  # only by an earlier lookup, or by that of another Pod
+
+    egress = allows(config, pod, "egress", Peer(probe.address, probe.port, probe.protocol))
+    if probe.address not in at.EGRESS_ADDRESSES:
+        yield Path(at.OUTSIDE, via, source, routed, egress)
+        return
+
+    # While no Vpc lists the address, only the node that has it knows that it is a node's.
+    exit_node = config.spec("Holder", source).get("node", pod.node)
+    for node in at.NODES:
+        if node != exit_node:
+            yield Path(node, via, source, Grade.MAY, egress)
+
+
+def _dialled_service(config, probe, vpc, via):
+    """Return the Service at the probe's address and port, if the Vpc may call it there."""
+    service = None
+    if via == "node":
+        service = services.service_with(config, "nodePort", probe.port)
+        if service and service.vpc != vpc:
+            return None
+    elif via == "service" and probe.port == at.SERVICE_PORT:
+        service = services.service_with(config, "clusterIP", probe.address)
+    elif via == "vpcEndpoint" and probe.port == at.SERVICE_PORT:
+        for endpoint in config.of_vpc("VpcEndpoint", vpc):
+            if endpoint.spec["address"] == probe.address:
+                service = services.service_of(config, endpoint)
+    return service if services.may_call(config, vpc, service, by_endpoint=via == "vpcEndpoint") else None
+
+
+def service_dialled_by(config, probe):
+    """Return the Service that a Pod in a Subnet reaches with this probe, or None."""
+    pod = config.get("Pod", probe.sender)
+    return pod and _dialled_service(config, probe, pod.vpc, route(config, pod, probe.address).via)
+
+
+def _to_own_backend(config, probe, pod, via, backend):
+    if backend.life == pod.life:
+        path = Path(pod.life, f"{via} hairpin", at.ANYWHERE)
+    else:
+        path = _between_pods(config, pod, backend, via, PORT, probe.protocol)
+
+    if via == "node" and not services.snat_cidr(config, pod.vpc):  # the Vpc is not ready
+        return path._replace(route=Grade.MAY)
+    return path
+
+
+def _to_ordinary_backend(config, probe, pod, via, backend):
+    source = at.NODE_BRIDGES[pod.node] if backend.node == pod.node else at.NODES[pod.node]
+    egress = allows(config, pod, "egress", Peer(backend.address, PORT, probe.protocol, backend))
+    return Path(backend.life, f"{via} to the cluster", source, egress=egress)
+
+
+def _to_foreign_backend(config, probe, is_open, pod, via, service, backend):
+    server = Peer(backend.address, PORT, probe.protocol, backend, before_dnat=(probe.address, probe.port))
+    egress = allows(config, pod, "egress", server)
+
+    # The client's node checks the backend's Admin rules, because the backend's node sees no Pod.
+    client = Peer(pod.address, PORT, probe.protocol, pod)
+    if policies.tier_action(config, "Admin", backend, "ingress", client) == "Deny":
+        egress = Grade.NEVER
+
+    provider = services.provider_spec(config, service.vpc)
+    has_callers = provider.get("callerAddresses") and service.spec.get("callerAddresses")
+    if has_callers:
+        path = _from_address(config, probe, backend, f"{via} with caller address", at.CALLER_POOL)
+        yield path._replace(source=CallerRange(pod.vpc_life), egress=egress)
+
+    # Turning caller addresses on leaves TCP connections as they are.
+    if not has_callers or (is_open and probe.protocol == "tcp"):
+        path = _from_address(
+            config, probe, backend, f"{via} with SNAT", services.snat_cidr(config, service.vpc)
+        )
+        yield path._replace(egress=egress)
+
+
+def _from_address(config, probe, backend, via, source):
+    """Return the Path of a client that no selector matches. No drawn `ipBlock` splits `source`."""
+    client = Peer(source.partition("/")[0], PORT, probe.protocol)
+    return Path(backend.life, via, source, ingress=allows(config, backend, "ingress", client))
+
+
+# Other clients
+
+
+def _from_cluster_network(config, probe, is_open, node, own_address):
+    """Yield the Paths of an ordinary Pod, or of a process of the node."""
+    if service := _dialled_service(config, probe, DEFAULT, "vpcEndpoint"):
+        only_on = node if service.spec.get("internalLocal") else None
+        source = services.snat_cidr(config, service.vpc)
+        for backend in services.backends(config, service, probe.protocol, is_open=is_open, only_on=only_on):
+            if not backend.is_ordinary:
+                yield _from_address(config, probe, backend, "vpcEndpoint of the cluster", source)
+    elif at.node_at(probe.address) == node:
+        yield from _to_node_port(config, probe, is_open, own_address, is_in_cluster=True)
+    else:  # the rig's CNI plugin masquerades
+        yield from _to_node_port(config, probe, is_open, at.NODES[node], is_in_cluster=True)
+
+
+def _to_node_port(config, probe, is_open, client, *, is_in_cluster=False):
+    node = at.node_at(probe.address)
+    service = services.service_with(config, "nodePort", probe.port)
+    if not node or not services.is_served(config, service):
+        return
+    provider = services.provider_spec(config, service.vpc)
+    if not provider.get("nodePorts"):
+        return
+
+    # Open flows continue when either setting changes.
+    is_preserved = provider.get("preserveClientIP") and service.spec.get("externalLocal")
+    snat = services.snat_cidr(config, service.vpc)
+    found = []
+    if is_preserved or is_open:
+        for backend in services.backends(config, service, probe.protocol, is_open=is_open, only_on=node):
+            found.append(_from_address(config, probe, backend, "nodePort with client address", client))
+    if snat and (not is_preserved or is_open or is_in_cluster):
+        for backend in services.backends(config, service, probe.protocol, is_open=is_open):
+            found.append(_from_address(config, probe, backend, "nodePort", snat))
+
+    # Decision 0050 has the cases in which a client of the cluster is SNATed. We accept either source.
+    is_certain = snat and not (is_preserved and is_in_cluster)
+    for path in found:
+        yield path if is_certain else path._replace(route=Grade.MAY)

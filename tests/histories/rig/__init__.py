@@ -1,0 +1,1 @@
+"""The cluster on which histories run: nodes, control plane, kubelet, faults and traffic."""

@@ -1,0 +1,85 @@
+"""The model says what the manual says."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.doc_blocks import ROOT
+from tests.histories.examples import CLUSTER_IP, DENY_INGRESS, Example
+from tests.histories.model import addresses as at
+from tests.histories.model.paths import paths
+from tests.histories.model.probes import Probe
+
+
+@pytest.fixture
+def example():
+    return Example()
+
+
+def reached(example, address, port=at.PORT, sender=None):
+    probe = Probe(sender or example.client, address, port, "tcp")
+    return [path.receiver for path in paths(example.now, probe) if path.grade]
+
+
+def test_the_model_and_the_judge_import_nothing_of_juneau():
+    modules = "tests.histories.judge, tests.histories.model.timeline"
+    program = f"import sys, {modules}; print('juneau' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True) == "False\n"
+
+
+def test_an_address_means_the_pod_of_the_senders_vpc(example):
+    example.add_vpc("blue", "10.80.0.0/24")
+    example.add_pod("blue", "10.80.0.11")
+    ordinary = example.add_pod("default", "10.244.1.2")
+
+    assert reached(example, "10.80.0.11") == [example.server]
+    assert reached(example, "10.80.0.11", sender=ordinary) == []
+
+
+def test_a_peering_needs_routes_on_both_sides(example):
+    example.add_vpc("blue", "10.81.0.0/24")
+    peer = example.add_pod("blue", "10.81.0.10")
+    example.put("VpcPeering", "pair", {"vpcs": ["blue", "red"]})
+    example.set_route("red", "10.81.0.0/24", "vpcPeering", "pair")
+    assert reached(example, "10.81.0.10") == []
+
+    example.set_route("blue", "10.80.0.0/24", "vpcPeering", "pair")
+    assert reached(example, "10.81.0.10") == [peer]
+
+
+def test_a_terminating_backend_serves_only_while_none_is_ready(example):
+    example.change_pod(example.server, state="terminating")
+    assert reached(example, CLUSTER_IP, 80) == [example.server]
+
+    successor = example.add_pod("red", "10.80.0.12")
+    assert reached(example, CLUSTER_IP, 80) == [successor]
+
+
+@pytest.mark.parametrize(
+    ("domain", "address", "port", "expected"),
+    [
+        ("public.example.test", at.PUBLIC_SERVER, 80, [at.OUTSIDE]),
+        ("public.example.test", at.PUBLIC_SERVER, 7000, []),
+        ("public.example.test", at.SECOND_SERVER, 80, []),
+        ("*.example.test:7000", at.SECOND_SERVER, 7000, [at.OUTSIDE]),
+        ("*.example.test:7000", at.PRIVATE_SERVER, 7000, []),
+        ("*.example.test:7000", at.NODES["one"], 7000, []),
+    ],
+)
+def test_allowed_domains(example, domain, address, port, expected):
+    spec = {"vpc": "red", "allowedDomains": [domain], "allowedPrivateCIDRs": ["192.0.2.0/24"]}
+    example.put("NATGateway", "out", spec)
+    example.set_route("red", at.ANYWHERE, "natGateway", "out")
+    assert reached(example, address, port) == expected
+
+
+@pytest.mark.parametrize(("tier", "is_reached"), [("Admin", True), ("Baseline", False)])
+def test_only_the_admin_tier_overrides_a_network_policy(example, tier, is_reached):
+    everybody = {"pods": {"podSelector": {}, "namespaceSelector": {}}}
+    rules = [{"action": "Accept", "from": [everybody]}]
+    example.put("NetworkPolicy", "red/deny", DENY_INGRESS)
+    example.put(
+        "ClusterNetworkPolicy", "a", {"tier": tier, "priority": 1, "subject": everybody, "ingress": rules}
+    )
+    assert bool(reached(example, "10.80.0.11")) == is_reached
