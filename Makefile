@@ -22,7 +22,7 @@ e2e e2e-api e2e-policy e2e-cluster-policy scale: export JUNEAU_KUBERNETES ?= new
 # On kind, only the conformance tests need that build, and KIND_TESTS has none.
 e2e-kind: export JUNEAU_KUBERNETES ?= $(if $(ARGS),newest,packaged)
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -249,6 +249,10 @@ e2e-api-sample:
 ## soak    a lab under load for JUNEAU_SOAK_S seconds (300), and what else takes minutes
 soak: setup-test
 	@$(PY) -m pytest -m soak
+
+## histories  forty drawn histories of changes and faults on three node daemons; options in ARGS, such as --help
+histories: setup-test
+	@$(PY) -m tests.histories $(ARGS)
 
 ## help-all  list all targets
 ## clean   remove what setup and the tools made

@@ -36,6 +36,7 @@ jobs:
           - foreign
           - fuzz
           - soak
+          - histories
     uses: ./.github/workflows/make.yaml
     with:
       target: ${{ matrix.target }}
