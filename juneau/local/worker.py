@@ -21,7 +21,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from juneau.base import log_levels
+from juneau.base import forced_collections, log_levels
 from juneau.base.asyncio_helpers import first_of
 from juneau.linux.libc import raise_file_limit
 from juneau.local import added_hosts, sandbox_warnings
@@ -227,12 +227,13 @@ class _Worker(standalone.NoMaps):
         self._relay = relay
         try:
             # The sources are watched from the beginning, as an edit may correct a start that hangs.
-            await first_of(
-                self._start(node, service),
-                self._watch_sources(),
-                self._follow(relay),
-                self._warnings.watch_loop(),
-            )
+            with forced_collections.enabled():
+                await first_of(
+                    self._start(node, service),
+                    self._watch_sources(),
+                    self._follow(relay),
+                    self._warnings.watch_loop(),
+                )
         finally:
             await node.close()  # first, or handlers would log resets by their clients
             await relay.close()

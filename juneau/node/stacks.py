@@ -11,6 +11,7 @@ import secrets
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+from juneau.base import forced_collections
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.io_scheduler import Contention
 from juneau.netstack.limits import MIB, Limits
@@ -79,6 +80,7 @@ class Stacks:
         """Close the stacks of all VPCs except those with these ids."""
         for vpc_id in self._stacks.keys() - vpc_ids:
             self._stacks.pop(vpc_id).close()
+            forced_collections.request()
 
     def path_removed(self, path: ReturnPath) -> None:
         """Abort the connections of a Pod whose interface is deleted: another Pod may get its address."""

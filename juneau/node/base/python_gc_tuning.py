@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from juneau.base import forced_collections
 from juneau.linux.libc import libc
 
 _YOUNG: Final = 5_000
@@ -85,6 +86,24 @@ def rare_collections() -> Iterator[None]:
         gc.unfreeze()
 
 
+@contextmanager
+def ordinary_collections() -> Iterator[None]:
+    """The counterpart of `rare_collections` for third-party code, whose reference cycles may hold much.
+
+    The thresholds stay those of Python, or those that the code has set, and none of its objects is frozen.
+    """
+    return_memory()
+    _keep_buffers()
+    with forced_collections.enabled():
+        yield
+
+
+def freeze_own_objects() -> None:
+    """Make all collections skip what juneau has imported. Call it before third-party code is loaded."""
+    gc.collect()
+    gc.freeze()
+
+
 def _keep_buffers() -> None:
     """Make glibc keep up to 4 MiB of freed buffers for reuse.
 
@@ -102,7 +121,10 @@ def return_memory() -> None:
     empties, keep most arenas in use. glibc keeps freed memory that lies below memory in use: 50 MiB after BPF
     was loaded.
     """
-    gc.collect()
+    if forced_collections.is_enabled():
+        forced_collections.request()  # a third-party heap may be large
+    else:
+        gc.collect()
     _trim_heap()
 
 

@@ -69,6 +69,7 @@ async def _own_text(node: Node, health: Health) -> bytes:
     counted, rows = await asyncio.gather(count(node), service_and_failure_stats.services(node, None))
     families = [
         *_of_node(counted, health),
+        *_of_worker_limits(node),
         *[family async for family in _of_events(node.view, counted)],
         *[family async for family in _sums(node.view, counted)],
         *[family async for family in _of_services(rows)],
@@ -90,6 +91,20 @@ def _of_node(counted: NodeCounters, health: Health) -> Iterator[Family]:
     yield Family("plane_passed_total", "Packets passed on, and other normal events.", ("event",), passed)
     workers = {(name, event): n for name, events in counted.workers.items() for event, n in events.items()}
     yield Family("worker_events_total", "Restarts of workers, and why.", ("worker", "event"), workers)
+
+
+def _of_worker_limits(node: Node) -> Iterator[Family]:
+    used = {}
+    limits = {}
+    for worker in node.workers.third_party:
+        if worker.serving is not None:
+            for usage in worker.serving.usage.values():
+                used[worker.name, usage.resource.value] = usage.used
+                limits[worker.name, usage.resource.value] = usage.limit
+
+    labels = ("worker", "resource")
+    yield Family("worker_resource_used", "A worker's bytes of memory, threads and open files.", labels, used)
+    yield Family("worker_resource_limit", "How much of a resource a worker may use.", labels, limits)
 
 
 def _of_process(pid: int) -> Iterator[Family]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import faulthandler
 import logging
@@ -24,7 +25,10 @@ START_S: Final = 60.0
 """The seconds that a process has to load its services and send its first heartbeat, before it is killed. Its
 time on the run queue does not count, up to a wall-clock limit of three times as long.
 """
+MAX_BUSY_S: Final = 300.0
+"""The longest iteration of a worker's event loop, even if it goes from task to task."""
 _BEAT = b"b"
+_BUSY = b"t"
 _PAUSED = b"p"
 
 
@@ -44,7 +48,28 @@ class Heartbeat:
         if now - self._armed_at >= BLOCKED_S:
             self._armed_at = now
             # A thread in C writes the dump, also if Python code never lets other threads run.
-            faulthandler.dump_traceback_later(2 * BLOCKED_S)
+            with suppress(RuntimeError, MemoryError):  # at a limit, the process can start no thread
+                faulthandler.dump_traceback_later(2 * BLOCKED_S)
+
+    def report_task_switches(self) -> None:
+        """Start a thread that tells the daemon when the running loop has gone on to another task.
+
+        The tasks of many VPCs can wake in one iteration, for example when their database is back. Together
+        they may take longer than the timeout, although none hangs, and would do so again after a restart.
+        """
+        loop = asyncio.get_running_loop()
+
+        def sample() -> None:
+            previous = id(None)  # not the task itself, which must be freed in the loop's thread
+            while not loop.is_closed():
+                with suppress(MemoryError):
+                    time.sleep(BLOCKED_S)
+                    current = id(asyncio.current_task(loop))
+                    if current != previous:
+                        self._write(_BUSY)
+                    previous = current
+
+        _thread.start_new_thread(sample, ())  # hidden from programs that join all of `threading.enumerate()`
 
     def pause(self) -> None:
         """Tell the daemon to expect no heartbeats for now, because a debugger stops the event loop."""
@@ -72,7 +97,7 @@ async def watch(
     That is after `kill_after_s` without a heartbeat, or START_S before the first one, but never while a
     debugger has paused the heartbeats. Time in which the process waits for a CPU or is stopped counts only
     towards a wall-clock limit: three times as long, and at least 30 s. With `kills_stopped`, a process that a
-    signal has stopped gets no such extension.
+    signal has stopped gets no such extension. The timeout begins anew when the process reports a task switch.
 
     `count` gets the events `worker.blocked` and `worker.killed`.
     """
@@ -86,6 +111,10 @@ async def watch(
         with suppress(BlockingIOError):
             beats = os.read(fd, 1 << 16)
         now = time.monotonic()
+        if _BUSY in beats and now - last < MAX_BUSY_S:
+            silence = None
+        beats = beats.replace(_BUSY, b"")
+
         if beats:
             on_beat()
             if is_blocked:

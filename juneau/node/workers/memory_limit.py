@@ -27,7 +27,7 @@ class MemoryLimit:
         stack, _ = resource.getrlimit(resource.RLIMIT_STACK)  # glibc gives each thread as much
         if stack == resource.RLIM_INFINITY:
             stack = _DEFAULT_STACK
-        self._memory = memory_bytes
+        self.limit_bytes = memory_bytes
         self._unused_stack = max(stack - _USED_STACK, 0)
         self._hard = memory_bytes + most_threads * self._unused_stack
         self._lock = threading.RLock()
@@ -55,12 +55,20 @@ class MemoryLimit:
             with self._lock:
                 self._adjust()
 
+    def used_bytes(self) -> int:
+        """Return how much memory counts towards the limit now. Raises OSError."""
+        with open("/proc/self/status", "rb", buffering=0) as file:
+            status = dict(line.split(b":", 1) for line in file.read().splitlines())
+        data_bytes = int(status[b"VmData"].removesuffix(b"kB")) << 10
+        stacks = int(status[b"Threads"]) - 1
+        return max(data_bytes - stacks * self._unused_stack, 0)  # C code may choose smaller stacks
+
     def _after_fork(self) -> None:
         self._lock = threading.RLock()
 
     def _adjust(self, new_threads: int = 0) -> None:
         stacks = _threads() - 1 + new_threads  # the stack of the main thread does not count
-        soft = min(self._memory + stacks * self._unused_stack, self._hard)
+        soft = min(self.limit_bytes + stacks * self._unused_stack, self._hard)
         resource.setrlimit(resource.RLIMIT_DATA, (soft, self._hard))
 
 

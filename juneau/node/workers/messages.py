@@ -85,6 +85,7 @@ Report: TypeAlias = (
     | tuple[Literal["missed"], int, int]  # ifindex, packets that captures lack
     | tuple[Literal["problem"], str]
     | tuple[Literal["outdated"]]
+    | tuple[Literal["usage", "exhausted"], str, int, int]  # see `Usage`
 )
 
 

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias
+from enum import StrEnum
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.services.metrics import Family, Histogram
 
 MALFORMED: Final = (ValueError, TypeError, AttributeError, OverflowError)
 _MOST_COUNTERS: Final = 300_000
+NEAR_LIMIT: Final = 0.75
+"""Below this share of a limit, a failure is that of one oversized request, and a restart would not help."""
 
 Source: TypeAlias = tuple[str, int, int, str]
 """The origin of a group of counters, as (layer, VPC id, Subnet id, service name). The layer is "plane" for
@@ -63,3 +66,36 @@ def _sample(raw: Any) -> float | Histogram:
     histogram.counts = list(map(int, counts))
     histogram.sum = float(total)
     return histogram
+
+
+class Resource(StrEnum):
+    """What a worker has a limited amount of."""
+
+    MEMORY = "memory"
+    THREADS = "threads"
+    FILES = "files"
+
+
+class Usage(NamedTuple):
+    resource: Resource
+    used: int
+    """Memory is in bytes."""
+    limit: int
+
+    @property
+    def share(self) -> float:
+        return self.used / self.limit
+
+    def __str__(self) -> str:
+        if self.resource is Resource.MEMORY:
+            return f"{self.used >> 20} of {self.limit >> 20} MiB of memory (see serviceMemoryMiB)"
+        if self.resource is Resource.THREADS:
+            return f"{self.used} of {self.limit} threads and processes"
+        return f"{self.used} of {self.limit} open files and sockets"
+
+
+def usage_from_json(resource: str, used: int, limit: int) -> Usage:
+    """Check a worker's report. Raises ValueError."""
+    if not (0 <= used < 2**63 and 0 < limit < 2**63):
+        raise ValueError(f"usage of {resource} is out of range")
+    return Usage(Resource(resource), int(used), int(limit))

@@ -16,6 +16,8 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from juneau.base import forced_collections
+
 _T = TypeVar("_T")
 
 MAX_FOR_WSGI: Final = 10
@@ -122,15 +124,25 @@ class Threads:
     ) -> None:
         copy_outcome(call, result)
 
-        self._idle[thread] = self._loop.call_later(IDLE_S, self._end, thread)
+        self._idle[thread] = self._loop.call_later(IDLE_S, self._on_idle_timeout, thread)
         self._dispatch()
         if self._is_closed:
             self.close()
+
+    def _on_idle_timeout(self, thread: ThreadPoolExecutor) -> None:
+        # An ended thread's connections stay open until a collection, beside those that its successor opens.
+        # So keep the thread until one is due, unless other VPCs need its place.
+        pause_s = forced_collections.remaining_pause_s()
+        if pause_s and _TOTALS[self._loop] < SHARED // 2:
+            self._idle[thread] = self._loop.call_later(min(pause_s, IDLE_S), self._on_idle_timeout, thread)
+        else:
+            self._end(thread)
 
     def _end(self, thread: ThreadPoolExecutor) -> None:
         self._idle.pop(thread).cancel()
         thread.shutdown(wait=False)
         self._add(-1)
+        forced_collections.request()
 
     def _add(self, number: int) -> None:
         self._count += number

@@ -19,7 +19,9 @@ from contextlib import suppress
 from contextvars import Context
 from enum import Enum, auto
 from typing import Final
+from weakref import WeakValueDictionary
 
+from juneau.base import forced_collections
 from juneau.base.backoff import RESTARTS
 from juneau.services.framework import CannotRun
 from juneau.services.hosting import native_servers
@@ -32,6 +34,8 @@ log = logging.getLogger(__name__)
 SLOW_S: Final = 30.0
 """A start that takes longer is reported as an error, but goes on."""
 _NO_SERVER: Final = "it has ended without an open server (open one with asyncio, or return an application)"
+_START_LOCKS: Final[WeakValueDictionary[int, asyncio.Lock]] = WeakValueDictionary()
+"""The lock that the life cycles of an event loop share, by the loop's `id`."""
 
 
 class State(Enum):
@@ -105,6 +109,7 @@ class LifeCycle:
         self._context = context
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
+        self._start_lock = _START_LOCKS.setdefault(id(self._loop), asyncio.Lock())
 
         self._attempt: asyncio.Task[None] | None = None
         self._failure = ""
@@ -141,6 +146,7 @@ class LifeCycle:
             self._must_end.set()  # makes `_task` interrupt the program and clean up
             await self._task
             self.state = State.STOPPED
+            forced_collections.request()
 
         return asyncio.create_task(finish(), context=self._context.copy())
 
@@ -157,6 +163,10 @@ class LifeCycle:
 
         delay_s = 0.0
         while not self._is_stopping():
+            await self._wait_for_turn()
+            if self._is_stopping():
+                return
+
             began = self._loop.time()
             await self._make_attempt()
             if self._is_stopping():
@@ -176,6 +186,15 @@ class LifeCycle:
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._skips_backoff.wait()
+
+    async def _wait_for_turn(self) -> None:
+        """Let only one attempt begin in an iteration of the event loop.
+
+        A new worker starts all its VPCs, and each may compute for a while. In between, it must send
+        heartbeats and serve those that have started. The wait does not count towards `start_timeout_s`.
+        """
+        await self._start_lock.acquire()
+        self._loop.call_soon(self._start_lock.release)
 
     async def _make_attempt(self) -> None:
         """Run the program once, until it fails, exceeds its time to start, or is stopped."""

@@ -125,3 +125,28 @@ async def test_a_stopped_process_can_count_as_blocked(monkeypatch: pytest.Monkey
             assert events[-1] == "worker.killed"
         finally:
             process.kill()
+
+
+@pytest.mark.parametrize(("max_busy_s", "killed_after_s"), [(300, 70), (30, 40)])
+async def test_task_switches_delay_the_kill_of_a_busy_worker(monkeypatch, max_busy_s, killed_after_s):
+    """It sends one heartbeat, goes from task to task for 60 s, and then hangs. The timeout is 10 s."""
+    now = 0.0
+
+    async def sleep(seconds):
+        nonlocal now
+        now += seconds
+
+    def read(*_):
+        if now == heartbeat.BEAT_S:
+            return heartbeat._BEAT
+        return heartbeat._BUSY if now <= 60 else b""
+
+    monkeypatch.setattr(heartbeat, "MAX_BUSY_S", max_busy_s)
+    monkeypatch.setattr(heartbeat, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(heartbeat, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(heartbeat, "os", SimpleNamespace(read=read))
+    events = []
+
+    await heartbeat.watch("a", 0, 0, 10, events.append)
+
+    assert (now, events) == (killed_after_s, ["worker.blocked", "worker.killed"])

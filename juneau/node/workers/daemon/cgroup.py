@@ -30,6 +30,8 @@ class ControlGroup:
         """`name` must be unique among the workers of the machine."""
         self._name = name
         self._directories = set[Path]()
+        self.has_oom_killed = False
+        """Whether the kernel has killed a process of the group for lack of memory. `close` sets it."""
 
     def create(self, memory_bytes: int) -> None:
         """Create the group with a memory limit and the default CPU weight, so that all its processes together
@@ -67,8 +69,17 @@ class ControlGroup:
     def close(self) -> None:
         """Remove the group. Its processes must have exited."""
         for directory in self._directories:
+            self.has_oom_killed |= _count_oom_kills(directory) > 0
             with suppress(OSError):
                 directory.rmdir()
+
+
+def _count_oom_kills(group: Path) -> int:
+    for name in ("memory.events", "memory.oom_control"):  # of v2 and of v1
+        with suppress(OSError):
+            counts = dict(line.split() for line in (group / name).read_text().splitlines())
+            return int(counts.get("oom_kill", 0))
+    return 0
 
 
 @cache

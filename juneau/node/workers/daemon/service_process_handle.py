@@ -17,10 +17,11 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 from juneau.model.ids import ServiceSpec, Vip
 from juneau.model.pod_identity import PodIdentity
 from juneau.node.workers import heartbeat, messages, nameservers
+from juneau.node.workers.daemon.cgroup import ControlGroup
 from juneau.node.workers.daemon.channel_to_worker import Session
 from juneau.node.workers.daemon.child_process import AdoptedProcess, ChildProcess
 from juneau.node.workers.daemon.service_starts import ServiceStarts
-from juneau.node.workers.worker_metrics import Counters
+from juneau.node.workers.worker_metrics import Counters, Resource, Usage, usage_from_json
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.tap import Tap
@@ -99,6 +100,12 @@ class ProcessHandle:
         """Whether the process has reported that a source file has changed since it was loaded, as with
         `--reload`.
         """
+        self.usage: dict[Resource, Usage] = {}
+        """What the process has last reported."""
+        self.exhausted: Usage | None = None
+        """The limit at which the process stays, so that it must be restarted."""
+        self.cgroup: ControlGroup | None = None
+        self.was_killed_as_blocked = False
         self.has_served = False
         self.has_network = True
         """False if it was started in an empty network namespace, because its egress rules were missing."""
@@ -160,6 +167,7 @@ class ProcessHandle:
         await heartbeat.watch(
             name, beat, pid, limit_s, self._count, kills_stopped=hung_s < inf, on_beat=on_beat
         )
+        self.was_killed_as_blocked = True
         self.child.kill()
 
     def _count(self, event: str) -> None:
@@ -180,6 +188,12 @@ class ProcessHandle:
                 self.problem = text[: messages.LONGEST_PROBLEM]
             case ("outdated",):
                 self.is_outdated = True
+            case "usage", str(resource), int(used), int(limit):
+                usage = usage_from_json(resource, used, limit)
+                self.usage[usage.resource] = usage
+                return
+            case "exhausted", str(resource), int(used), int(limit):
+                self.exhausted = usage_from_json(resource, used, limit)
             case "start", int(service_id), int(vpc_id), str() | None as error, list(other_ports):
                 self.starts.update(service_id, vpc_id, error, other_ports)
             case "followed", int():

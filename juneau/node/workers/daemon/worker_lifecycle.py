@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
 import sys
 import time
 from collections import Counter
@@ -49,7 +50,7 @@ from juneau.node.workers.daemon.worker_state import WorkerState, version_of
 from juneau.node.workers.messages import WorkerConfig
 from juneau.node.workers.reload import DRAIN_S
 from juneau.node.workers.settings import normalized
-from juneau.node.workers.worker_metrics import MALFORMED, Counters, counters_of, sum_of
+from juneau.node.workers.worker_metrics import MALFORMED, NEAR_LIMIT, Counters, counters_of, sum_of
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap, kernel_drops
@@ -104,8 +105,8 @@ class Worker:
         self.kill_after_s = kill_after_s
         self.profile = config.profile
         self.counters: Counter[str] = Counter()
-        """The counts of the events `worker.restarts`, `worker.blocked`, `worker.killed` and
-        `worker.refused_addresses`, across all processes of this worker.
+        """The counts of the events `worker.restarts`, `worker.blocked`, `worker.killed`,
+        `worker.out_of_RESOURCE` and `worker.refused_addresses`, across all processes of this worker.
         """
         self.problem = ""
         """Why a new process has failed before it served, or "". It stays set during further attempts, until a
@@ -632,7 +633,7 @@ class Worker:
                 if process is None:
                     process = self._own(await self._start_process())
                 status = await self._until_replaced(process)
-                outcome = _describe_exit(status)
+                outcome = self._record_exit(process, status)
             except Exception as error:  # it must be tried again
                 status = -1
                 outcome = f"failed: {error!r}"
@@ -644,6 +645,7 @@ class Worker:
                 continue
 
             has_served = process is not None and process.has_served
+            is_exhausted = process is not None and process.exhausted is not None
             process = None
 
             # A process that has worked is replaced at once.
@@ -652,7 +654,7 @@ class Worker:
                 delay_s = 0.0
 
             self.counters["worker.restarts"] += 1
-            if status == 0 and self._config.reload:
+            if status == 0 and self._config.reload and not is_exhausted:
                 log.info("worker %s: a source file has changed: loaded again", self.name)
             else:
                 log.warning("worker %s %s: started again in %.1f s", self.name, outcome, delay_s)
@@ -665,22 +667,41 @@ class Worker:
             await asyncio.sleep(delay_s)
             delay_s = RESTARTS.after(delay_s)
 
+    def _record_exit(self, process: ProcessHandle, status: int | None) -> str:
+        """Count the end of a process if a limit has caused it, and return how it has ended, for the log."""
+        if process.exhausted is not None:
+            self.counters[f"worker.out_of_{process.exhausted.resource}"] += 1
+            return f"stayed at its limit, with {process.exhausted}"
+
+        is_killed_by_others = status == -signal.SIGKILL and not process.was_killed_as_blocked
+        if is_killed_by_others and process.cgroup is not None and process.cgroup.has_oom_killed:
+            self.counters["worker.out_of_memory"] += 1
+            limit_mib = self._config.sandbox.memory_bytes >> 20
+            return f"was OOM-killed, with a limit of {limit_mib} MiB of memory (see serviceMemoryMiB)"
+
+        # At a limit, juneau's own code or a library in C can fail in any way.
+        near_limits = [f", with {usage}" for usage in process.usage.values() if usage.share >= NEAR_LIMIT]
+        return _describe_exit(status) + "".join(near_limits)
+
     async def _until_replaced(self, process: ProcessHandle) -> int | None:
-        """Wait until the process needs a successor: it has exited, its source files have changed under
-        `--reload`, or it lacks the network that a new process would get.
+        """Wait until the process needs a successor: it has exited, it has exhausted a resource, its source
+        files have changed under `--reload`, or it lacks the network that a new process would get.
 
         Return its exit status, or None if that is unknown because an earlier daemon started it. For an
         outdated process that still serves, return 0: it keeps running until its successor is ready.
         """
-        await self._until(
-            lambda: (
+
+        def needs_successor() -> bool:
+            return (
                 process is not self._latest
+                or process.exhausted is not None
                 or (process.is_outdated and self._config.reload)
                 or self._lacks_network(process)
             )
-        )
 
-        if process is self.serving:
+        await self._until(needs_successor)
+
+        if process is self.serving and process.exhausted is None:
             self._latest = None
             return 0
         await process.stop()
@@ -700,7 +721,9 @@ class Worker:
             group = ControlGroup(tap.name)
             resources.callback(group.close)
             await in_thread(lambda: group.create(config.sandbox.memory_bytes))
-            return await self._spawn(config, tap, resources, on_started=group.add)
+            process = await self._spawn(config, tap, resources, on_started=group.add)
+        process.cgroup = group
+        return process
 
     async def _prepare_tap(self, *preferred: str) -> Tap:
         """Return the TAP for the next process: the spare one if its device still exists, or else a new one.

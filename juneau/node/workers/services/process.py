@@ -12,24 +12,29 @@ import io
 import logging
 import os
 import pdb
+import signal
 import socket
 import sys
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Any, Final
 
-from juneau.base import log_levels, package_env
+from juneau.base import forced_collections, log_levels, package_env
 from juneau.base.asyncio_helpers import first_of
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Mac
 from juneau.model.pod_identity import PodIdentity
+from juneau.node.base import python_gc_tuning
 from juneau.node.workers import nameservers, reload
 from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.messages import Command, WorkerConfig
 from juneau.node.workers.pod_identities import PodIdentities
 from juneau.node.workers.services import sandbox, service_runner
+from juneau.node.workers.services.resource_monitor import ResourceMonitor, measure
 from juneau.node.workers.services.service_runner import ServiceRunner
 from juneau.node.workers.settings import why_one_worker
 from juneau.packetplane import Nic, ReturnPath
@@ -174,6 +179,16 @@ class WorkerProcess(ServiceRunner):
         )
         self._config = config
         self.replica.on_view = self._find_cluster_dns
+        self.host._sweeper.collect_garbage = forced_collections.request
+
+    def _tune_collections(self) -> AbstractContextManager[None]:
+        return python_gc_tuning.ordinary_collections()
+
+    async def monitor_resources(self, memory: MemoryLimit) -> None:
+        # Linux limits the threads of a user, and the workers of a package with a state directory have one.
+        workers_of_user = self._config.shard.of if self._config.sandbox.state_user else 1
+        monitor = ResourceMonitor(partial(measure, memory), self._tell, workers_of_user)
+        await first_of(monitor.run(), memory.follow_threads())
 
     def _find_cluster_dns(self, view: ClusterView) -> None:
         is_in_lab = self._config.sandbox.netns is not None
@@ -243,6 +258,16 @@ def _start_processes_by_spawn() -> None:
         multiprocessing.set_start_method("spawn")
 
 
+def _unblock_sigint() -> None:
+    """Let a service interrupt its child processes, which would inherit that SIGINT is blocked."""
+    if os.isatty(0):
+        return  # the debugger needs the terminal's process group, all of which gets Ctrl-C
+
+    os.setpgid(0, 0)
+    signal.signal(signal.SIGINT, lambda *_: None)  # unlike SIG_IGN, a handler ends at `exec`
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+
+
 def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
     form = f"%(asctime)s %(levelname)s [{config.name}] %(name)s: %(message)s"
     log_levels.configure(form)
@@ -257,11 +282,13 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
             log.warning("%s", conflict)
     faulthandler.enable()
     _start_processes_by_spawn()
+    _unblock_sigint()
     _debug_with(beat)
     prepare(config.sandbox.state_inside)
     own_log.separate("juneau", _printed.name)  # a handler of the package that writes to stdout would recurse
     sys.stdout = io.TextIOWrapper(StdoutLogger(), "utf-8", "backslashreplace", write_through=True)
     sources = reload.Sources(config.sandbox.sources, config.package.references)
+    python_gc_tuning.freeze_own_objects()
     try:
         services = load_package(config.package, configures_log=True)
         check(services)
@@ -284,7 +311,8 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
         unscoped_sockets.watch(process.host._on_sent_to_node)
         if config.reload:
             process.watch_sources(sources.changed)
-        await process.run(beat, first_of(process.follow(reader), memory.follow_threads()))
+        beat.report_task_switches()
+        await process.run(beat, first_of(process.follow(reader), process.monitor_resources(memory)))
         if not writer.is_closing():
             os.dup(channel.fileno())  # open until the exit: at EOF, the daemon would not wait for `atexit`
         await vpc_threads.wait_until_ended()  # as asyncio waits for its default executor

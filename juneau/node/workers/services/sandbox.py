@@ -45,7 +45,7 @@ PROCESSES: Final = 512
 _IN_MEMORY: Final = "mode=1777,size=64m"
 _USER = "service"
 _HOME = "/var/tmp"
-_FILES: Final = 4096
+FILES: Final = 4096
 """The most files that a worker may have open. Its sockets take ports of the node, which has about 28,000."""
 
 
@@ -211,6 +211,6 @@ def _set_limits() -> None:
     """Set the process's resource limits for open files and processes, and disable core dumps. Memory is
     limited separately, by the module `memory_limit`.
     """
-    resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES, _FILES))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (FILES, FILES))
     resource.setrlimit(resource.RLIMIT_NPROC, (PROCESSES, PROCESSES))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

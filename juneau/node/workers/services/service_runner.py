@@ -13,6 +13,7 @@ import signal
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, Final, NoReturn, cast
 
 from juneau.base.asyncio_helpers import first_of
@@ -159,11 +160,14 @@ class ServiceRunner:
     def _new_registry(self, config: WorkerConfig) -> Registry:
         return Registry(self._maps, self.stacks.get)
 
+    def _tune_collections(self) -> AbstractContextManager[None]:
+        return python_gc_tuning.rare_collections()
+
     async def run(self, beat: Heartbeat, until: Awaitable[object]) -> None:
         """Apply the cluster's changes and send heartbeats until `until` completes. Then stop the services."""
         contain_exits(asyncio.get_running_loop())
         beating = asyncio.create_task(beat.run())
-        with python_gc_tuning.rare_collections():
+        with self._tune_collections():
             await first_of(until, self.replica.run(), python_gc_tuning.trim_regularly())
             await self.close()
         beating.cancel()
