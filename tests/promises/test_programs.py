@@ -285,4 +285,45 @@ def test_an_application_keeps_its_own_storage_key_and_the_arguments_of_its_acces
 # Workers
 
 
+def test_a_start_may_wait_for_the_starts_of_other_vpcs():
+    import dataclasses
+
+    both_start = asyncio.Barrier(2)
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def start(self):
+            await both_start.wait()
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(self.vpc.name.encode())
+
+    with ServiceNetwork(Shop) as net:
+        disabled = [net.vpc(name, settings={"shop": {"enabled": False}}) for name in ("blue", "green")]
+        net.put(*(dataclasses.replace(vpc, settings={}) for vpc in disabled))
+        assert net.run(ask("shop"), on=net.pod("green")) == b"green"
+
+
+@pytest.mark.slow
+def test_a_server_and_a_task_that_nothing_refers_to_survive_a_collection():
+    import gc
+
+    class Shop(VpcService):
+        async def start(self):
+            self.clients = asyncio.Queue()
+            asyncio.create_task(self.answer())  # noqa: RUF006
+            await asyncio.start_server(lambda _, writer: self.clients.put_nowait(writer), port=7000)
+
+        async def answer(self):
+            writer = await self.clients.get()
+            writer.write(b"open")
+            writer.close()
+
+    with ServiceNetwork(Shop) as net:
+        pod = net.pod("blue")
+        gc.collect()
+        assert net.run(ask("shop"), on=pod) == b"open"
+
+
 # The model of the cluster
