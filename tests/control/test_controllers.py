@@ -37,7 +37,8 @@ SHOP = (vpc("shop"), subnet("a", "shop"))
 async def test_a_subnet_lists_the_address_and_the_mac_of_each_service(cluster: Cluster):
     await cluster.apply(*SHOP, pod("p", "a"))
     status = cluster.get(Subnet, "a").status
-    assert (status.vni, status.gateway) == (3, "10.80.0.1")
+    assert 2 <= status.vni < 2**24
+    assert status.gateway == "10.80.0.1"
     assert {service.name: service.address for service in status.services} == {
         "dns": "10.80.0.2",
         "ntp": "10.80.0.3",

@@ -35,7 +35,7 @@ async def test_what_is_made_for_a_tenant_is_charged_to_it(cluster):
 async def test_ids_and_addresses_follow_the_order_of_creation_on_any_machine(monkeypatch, budget_s):
     monkeypatch.setattr(time_slices, "BUDGET_S", budget_s)
     names = [f"v{number}" for number in range(20)]
-    cluster = Cluster()
+    cluster = Cluster(allocate_in_default=True)  # a lab: a cluster draws its VNIs
     await cluster.start()
     subnets = [(f"{name}-{n}", name, f"10.80.{n}.0/24") for name in names for n in range(2)]
     await cluster.apply(

@@ -62,7 +62,8 @@ spec:
                 type: string
               strategy:
                 default: first-fit
-                description: How a value is chosen. With first-fit, it is the lowest free value.
+                description: How a value is chosen. With first-fit, it is the lowest free value. Only the VNIs of
+                  a cluster are drawn at random.
                 enum:
                 - first-fit
                 type: string

@@ -15,6 +15,7 @@ addresses back from annotations: a Subnet records those of its virtual services 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -69,6 +70,7 @@ VpcEndpoint of Vpc `default` would send its requests to another tenant.
 
 A pinned address skips this delay only in the namespace that had it last, or for the same object.
 """
+_MAX_DRAWS: Final = 64
 _RECENTLY: Final = f"less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
 _MAX_WOKEN: Final = 32
 """The most waiting claims of a pool that one freed value or served claim queues. Each one that is served
@@ -554,7 +556,31 @@ class ClaimController(Controller[AllocationClaim]):
         is_delayed = self._reuse_delay(pool).is_foreign(earlier.ip, claim)
         if earlier and not is_held_for_others and not is_delayed and self._if_free(pool, earlier):
             return earlier
+
+        # A node that has missed a Subnet's deletion still sends with its VNI, so the next Subnet must not
+        # get it (decision 0108). A lab has only one node, and keeps its ids the same from run to run.
+        is_lab = self.installation.allocate_in_default
+        if pool.name == generated_names.VNIS and not is_lab:
+            return self._random_free(pool)
         return self._first_free(pool, claim.spec.resource_ref.namespace)
+
+    def _random_free(self, pool: AllocationPool) -> AllocationValue | None:
+        """Return any free value of the pool, each with the same chance, or None if there is none."""
+
+        def is_free(value: AllocationValue | None) -> bool:
+            if value is None or self._lease_of(pool, value):
+                return False
+            return generated_names.lease(pool.name, value) not in self._creating
+
+        values = PoolValues(pool.spec)
+        for _ in range(min(_MAX_DRAWS, len(values))):
+            value = values.at(secrets.randbelow(len(values)))
+            if is_free(value):
+                return value
+
+        # The pool is nearly full, so it has hardly more values than there are leases.
+        free = list(filter(is_free, map(values.at, range(len(values)))))
+        return secrets.choice(free) if free else None
 
     def _first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
         """Return a free address or id of the pool for an object in `namespace`, or None if there is none.

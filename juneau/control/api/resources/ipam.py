@@ -49,7 +49,8 @@ class AllocationPoolSpec(StrictModel):
     type: Literal["number", "ip"]
     """Whether the pool contains numbers or IP addresses."""
     strategy: Literal["first-fit"] = "first-fit"
-    """How a value is chosen. With first-fit, it is the lowest free value."""
+    """How a value is chosen. With first-fit, it is the lowest free value. Only the VNIs of a cluster are
+    drawn at random."""
     number: NumberRange | None = None
     """The range of a pool of type number."""
     ip: IpRange | None = None
