@@ -202,6 +202,8 @@ static __always_inline int has_backend(const struct nic_value *nic, const struct
 	backend = backend_map.lookup(&at);
 	if (!backend || (backend->ready == BACKEND_NOT_READY && key->proto != IPPROTO_TCP))
 		return 0;
+	if (backend->subnet_id != flow->backend_subnet_id) /* the Service is in another VPC now, with the same addresses */
+		return 0;
 	/* The node's former SNAT address may belong to a Pod by now. */
 	backend_subnet = subnet_of(flow->backend_subnet_id);
 	if (!backend_subnet)
@@ -214,6 +216,21 @@ static __always_inline int has_backend(const struct nic_value *nic, const struct
 	if (nic->is_host) /* an external client's address may also belong to a Pod by now */
 		return keeps_client_address(key, flow) && is_external(flow->backend_subnet_id, backend_subnet, key->client_ip);
 	return flow->nat_ip == key->client_ip || flow->nat_ip == key->endpoint_ip;
+}
+
+/* Whether the address of a backend in a Subnet belongs to another Pod now, or to none. Ask this before `resolve_backend`,
+ * which would point the flow to that Pod.
+ */
+GLOBAL int has_backend_moved(const struct endpoint_flow *flow)
+{
+	struct arp_value *pod;
+	struct arp_key at;
+
+	if (!flow || flow->backend_vpc_id == JUNEAU_DEFAULT_VPC)
+		return 0;
+	at = (struct arp_key){.subnet_id = flow->backend_subnet_id, .ip = flow->backend_ip};
+	pod = arp_table.lookup(&at);
+	return !pod || pod->ifindex != flow->backend_ifindex || pod->node != flow->backend_node;
 }
 
 /* Find the interface, the node and the Ethernet addresses for the backend. Returns 0 if it is not connected. */

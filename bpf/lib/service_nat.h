@@ -68,12 +68,12 @@ GLOBAL int check_flow(const struct endpoint_flow_key *key, struct endpoint_flow 
 		return DROP_MALFORMED;
 
 	epoch = config->epoch; /* before the maps are read: they may change meanwhile */
-	if (!is_routed(key, flow))
+	if (!is_routed(key, flow) || has_backend_moved(flow))
 		return DROP_NO_FLOW;
 	ifindex = flow->backend_ifindex;
 	node = flow->backend_node;
 	if (resolve_backend(flow, config) != ifindex || flow->backend_node != node)
-		return DROP_NO_FLOW; /* another Pod has the backend's address */
+		return DROP_NO_FLOW; /* the interface to the host or to the holder was replaced */
 	denied = check_service_egress(key, barrier_ptr(flow));
 	if (denied)
 		flow->state &= ~FLOW_ANSWERED; /* its FIN is dropped too, so use the short timeout */
@@ -422,10 +422,10 @@ GLOBAL int to_client(struct __sk_buff *skb, __u32 vpc_id, __u32 node, struct pac
 		return NEXT;
 
 	packet->has_host_client = flow->vpc_id == JUNEAU_DEFAULT_VPC;
+	/* A reply never removes a revoked flow. The node finds a waiting client by it (removed_backend_reset.py), and its route
+	 * may be in the middle of being replaced. It ends with the client's next packet, or expires.
+	 */
 	problem = flow->epoch == config->epoch ? 0 : check_flow(&key, flow);
-	/* A revoked download keeps its flow, by which the node finds the waiting client: removed_backend_reset.py. */
-	if (problem == DROP_NO_FLOW && !(flow->gateway && key.proto == IPPROTO_TCP))
-		remove_flow(&key, flow);
 	if (!problem && !node && key.ifindex != ifindex_of(skb)) /* whether the backend still admits the flow */
 		problem = check_policy(isolation_of(ifindex_of(skb)), ifindex_of(skb), packet, EGRESS);
 	return problem ? drop(problem) : reverse_nat(skb, packet, &key, flow, config);

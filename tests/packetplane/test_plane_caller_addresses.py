@@ -266,6 +266,23 @@ def test_a_connection_survives_other_changes(world, endpoint):
         assert say(client, "still here") == "still here"
 
 
+@pytest.mark.parametrize("endpoint", [NEAR, FAR])
+def test_a_waiting_client_is_woken_only_once_its_connection_has_ended(world, endpoint):
+    """It is woken only twice, so none of these may be spent before."""
+
+    def is_lost():
+        return world.plane._wakeups._is_lost(key, flow)
+
+    with running(world.client, TALK) as client:
+        say(client, endpoint)
+        key, flow = max(flows(world.first.world), key=lambda entry: entry[1].first_seen_ns)
+        assert not is_lost()
+        world.turn(False)
+        assert is_lost()
+        world.put(objects.route_table(ONE))
+        assert not is_lost(), "without a route, its ACK would be dropped"
+
+
 def udp_source(world, frame):
     """Send a frame through BPF, and return the source of its flow."""
     assert world.outcome(world.client, frame) is PlaneCounter.PASS_TO_BACKEND

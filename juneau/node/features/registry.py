@@ -48,6 +48,9 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     transit.TransitTables,
     routes.ConnectedRoutes,
     routes.RouteTables,
+    # A table must be complete before a Subnet uses it, or a wider route would end connections.
+    node_port_hairpin_routes.InVpcNodePorts,
+    node_port_hairpin_routes.InVpcBalancers,
     subnets.Subnets,
     nodes_and_neighbours.Neighbours,
     services.Services,
@@ -56,8 +59,6 @@ FEATURES: Final[tuple[type[Feature[Any]], ...]] = (
     api_server_access.ApiServer,
     source_ranges.SourceRanges,
     node_ports.NodePorts,
-    node_port_hairpin_routes.InVpcNodePorts,
-    node_port_hairpin_routes.InVpcBalancers,
     health_check_ports.HealthCheckPorts,
     private_dns.PrivateNames,
 )

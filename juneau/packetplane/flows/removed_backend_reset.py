@@ -13,12 +13,14 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from ipaddress import IPv4Address
 from typing import Final
 
+from juneau.model import caller_addresses
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.name_grants import gateway_rule_id
 from juneau.netstack.types import Endpoint, TxPacket
-from juneau.packetplane.bpf import abi, abi_name_grants
+from juneau.packetplane.bpf import abi, abi_callers, abi_name_grants
 from juneau.packetplane.bpf.maps import BpfMap, element
 from juneau.packetplane.flows import wakeup_segment
 from juneau.packetplane.maps import pinned_map_readers
@@ -47,15 +49,18 @@ _OF_FLOW = [
         "cluster_ip",
         "backend_subnet_id",
         "backend_ifindex",
+        "backend_node",
         "backend_ip",
         "backend_port",
         "nat_ip",
         "gateway",
     )
 ]
-_OF_KEY = [abi.column("endpoint_flow_key", name) for name in ("endpoint_ip", "endpoint_port", "proto")]
-"""Functions that each read one field from packed flow keys: the endpoint's address, its port and the
-protocol. `_OF_FLOW` does so for fields of the flows' values, such as the backend's address.
+_OF_KEY = [
+    abi.column("endpoint_flow_key", name) for name in ("ifindex", "endpoint_ip", "endpoint_port", "proto")
+]
+"""Functions that each read one field from packed flow keys: the client's interface, which decides its
+routes, and its destination. `_OF_FLOW` does so for the flows' values, such as the backend's address.
 
 Together, these fields determine whether a flow still has its backend. Many flows have the same values in
 them, so a pass checks each combination once.
@@ -84,6 +89,8 @@ class IdleClientWaker:
         self._routes = pinned_map_readers.open_map(settings, abi.ROUTE_MAP)
         self._gateways = pinned_map_readers.open_map(settings, abi.GATEWAY_MAP)
         self._patterns = pinned_map_readers.open_map(settings, abi.NAME_PATTERN_MAP)
+        self._caller_services = pinned_map_readers.open_map(settings, abi.CALLER_SERVICE_MAP)
+        self._caller_vpcs = pinned_map_readers.open_map(settings, abi.CALLER_VPC_MAP)
         self._epoch = -1
         """The value of `PlaneConfig.epoch` when the flows were last checked. Each map change that may end
         flows increments it.
@@ -113,6 +120,8 @@ class IdleClientWaker:
             self._routes,
             self._gateways,
             self._patterns,
+            self._caller_services,
+            self._caller_vpcs,
         ):
             opened.close()
 
@@ -168,17 +177,24 @@ class IdleClientWaker:
         """
         if flow.gateway:
             return key.proto == Protocol.TCP and self._may_be_revoked(key, flow)
-        address, port = self._node_port_of(key) or (key.endpoint_address, key.endpoint_port)
+
+        node_port = self._node_port_of(key)
+        if node_port is None and _route(self._routes, self._route_table_of(key), key.endpoint_ip) is None:
+            return False  # BPF would drop the client's ACK, so keep its tries until it has a route again
+
+        address, port = node_port or (key.endpoint_address, key.endpoint_port)
         cluster_ip = self._endpoints.get(abi.EndpointKey(flow.vpc_id, address).pack())
         if cluster_ip is None:  # VPC 0 stands for all consumers of shared Services
             cluster_ip = self._endpoints.get(abi.EndpointKey(0, address).pack())
         if key.proto != Protocol.TCP or cluster_ip is None:
             return False
+
         service = abi.ServiceKey(flow.cluster_ip, port, key.proto)
-        backend = abi.BackendAddress(flow.backend_ip, flow.backend_port)
+        backend = self._backends.get(service.backend(abi.BackendAddress(flow.backend_ip, flow.backend_port)))
         return (
             cluster_ip != flow.cluster_ip
-            or self._backends.get(service.backend(backend)) is None
+            or backend is None
+            or abi.BackendValue.unpack(backend).subnet_id != flow.backend_subnet_id
             or self._location_of(flow) != (flow.backend_ifindex, flow.backend_node)
             or not self._has_source(key, flow)
         )
@@ -227,12 +243,33 @@ class IdleClientWaker:
 
     def _has_source(self, key: abi.EndpointFlowKey, flow: abi.EndpointFlowValue) -> bool:
         """Return whether the source address that the backend sees is still valid. It must be the client's,
-        the endpoint's, or this node's present SNAT address for the backend's Subnet.
+        the endpoint's, a caller address, or this node's present SNAT address for the backend's Subnet.
         """
+        if flow.nat_ip in (key.client_ip, key.endpoint_ip):
+            return True
         subnet = self._subnets.get(abi.u32(flow.backend_subnet_id))
-        return flow.nat_ip in (key.client_ip, key.endpoint_ip) or (
-            subnet is not None and abi.SubnetValue.unpack(subnet).nat_ip == flow.nat_ip
-        )
+        if subnet is None:
+            return False
+        nat_ip = abi.SubnetValue.unpack(subnet).nat_ip
+        return flow.nat_ip == nat_ip or self._keeps_caller_address(flow, nat_ip)
+
+    def _keeps_caller_address(self, flow: abi.EndpointFlowValue, nat_ip: bytes) -> bool:
+        """As `keeps_caller_address` in callers.h. `nat_ip` is the node's address in the backend's VPC."""
+        client = self._caller_vpcs.get(abi.u32(flow.vpc_id))
+        if client is None or self._caller_services.get(flow.cluster_ip) is None:
+            return False
+        first_address, _, _ = abi_callers.VPC.unpack(client)
+        if caller_addresses.range_of(IPv4Address(flow.nat_ip)).network_address.packed != first_address:
+            return False
+        if not flow.backend_node:
+            return True  # the address is the Pod's own, for as long as the Pod exists
+
+        provider = self._caller_vpcs.get(abi.u32(flow.backend_vpc_id))
+        if provider is None:
+            return False
+        _, _, nat_base = abi_callers.VPC.unpack(provider)
+        node_offset = int.from_bytes(nat_ip) - int.from_bytes(nat_base)
+        return int.from_bytes(flow.nat_ip) == int.from_bytes(first_address) + node_offset
 
     def _location_of(self, flow: abi.EndpointFlowValue) -> tuple[int, int]:
         """Return where the flow's backend address is now: the ifindex that leads to it, and the IPv4 address

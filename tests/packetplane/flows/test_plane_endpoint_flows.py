@@ -28,6 +28,7 @@ from juneau.packetplane.maps import pinned_map_readers
 from tests import plane_objects as objects
 from tests.measurements import measure
 from tests.packetplane.plane_harness import PYTHON, PlaneHarness, Pod, within, world
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.root
 
@@ -373,6 +374,46 @@ async def test_a_client_that_only_waits_is_reset(scene: Scene, change: Callable[
     error, seconds = await wait(scene, change, 60)
     assert error == "ConnectionResetError"
     measure("change.waiting_client", seconds)
+
+
+STREAM = f"""
+import socket
+server = socket.create_server(("0.0.0.0", {TARGET})); print("up"); link, _ = server.accept()
+input(); link.send(b"event"); input()
+"""
+"""Sends to its first client when it gets a line."""
+
+
+def give_the_address_to_another_pod(scene: Scene) -> None:
+    """Only in arp_table, so the old Pod can still send, as one on another node could."""
+    table = scene.world.plane.maps.opened[abi.ARP_TABLE]
+    key = abi.ArpKey(PROVIDER.subnet_id, scene.backend.nic.ip.packed).pack()
+    table.set(key, abi.ArpValue.unpack(table.get(key))._replace(ifindex=2**31 - 1).pack())
+    scene.world.plane.maps._raise_epoch()
+
+
+def move_the_service_to_another_vpc(scene: Scene) -> None:
+    scene.world.put(*objects.service(GUEST, CLUSTER_IP, (PORT, TARGET), [scene.backend.ip]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change", [Scene.serve, give_the_address_to_another_pod, move_the_service_to_another_vpc]
+)
+async def test_a_reader_is_reset_also_if_its_former_backend_sends_first(scene: Scene, change) -> None:
+    def dropped() -> int:
+        return scene.world.counts()["no_flow"]
+
+    with running(scene.backend, STREAM) as server, running(scene.client, WAIT % 60) as client:
+        change(scene)
+        before = dropped()
+        print(file=server.stdin, flush=True)
+        wait_until(lambda: dropped() > before)
+
+        async with refusing(scene):  # only now does the node look for waiting clients
+            out, _ = await asyncio.to_thread(client.communicate, "\n")
+    scene.world.apply()
+    assert out.startswith("ConnectionResetError")
 
 
 async def test_clients_of_a_revoked_endpoint_get_no_packet(scene: Scene) -> None:
