@@ -29,7 +29,9 @@ from juneau.control.api.resources import (
     Via,
     Vpc,
     VpcPeering,
+    unknown_values,
 )
+from juneau.control.api.resources.routing_and_peering import VIA_TYPES
 from juneau.control.controllers.base import (
     Controller,
     absent,
@@ -160,6 +162,11 @@ class RouteTableController(Controller[RouteTable]):
     def _resolve(
         self, route: Route, table: RouteTable, vpc: Vpc, reachable: Callable[[str], _Destinations]
     ) -> ResolvedRoute:
+        if route.via.type not in VIA_TYPES:
+            # After a rollback, the CRD would refuse that type in the status.
+            problem = RouteProblem("UnknownType", unknown_values.explain("type", route.via.type))
+            return _route(route.dst, Via(type="blackhole"), problem)
+
         match route.via.type:
             case "vpcPeering":
                 return self._peering(route, vpc)
@@ -268,7 +275,7 @@ def _route(
 
 
 def _summary(routes: tuple[ResolvedRoute, ...]) -> Condition:
-    bad = [r for r in routes if r.state == "Blackhole" and r.via.type != "blackhole"]
+    bad = [r for r in routes if r.state == "Blackhole" and r.reason != REQUESTED.reason]
     if not bad:
         return condition("RoutesActive", True, "AllActive")
     others = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""

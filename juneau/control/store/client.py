@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, Self
 from pydantic import ValidationError
 
 from juneau.control.api.resources import BuiltinResource, EndpointSlice, Pod, R, Resource
+from juneau.control.api.resources.unknown_values import UnknownValues
 from juneau.control.api.watch_selectors import EVERYTHING, Selector
 from juneau.control.store import nonblocking_decoding, paths
 from juneau.control.store.api_requests import APPLY, JSON, MERGE, ONLY_METADATA, Connection
@@ -241,31 +242,47 @@ class ApiStore:
     async def _read(self, kind: type[R], found: dict[str, Any]) -> R:
         if self._trim_pod is not None and kind is Pod:
             found = self._trim_pod(found)
-        return await read_in_time_slices(kind, found, lean=self._lean)
+        return await read_in_time_slices(kind, found, lean=self._lean, is_stored=True)
 
 
 def read(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
-    """Parse an object, or raise StoreError.
+    """Parse a stored object, or raise StoreError.
 
-    Unknown fields of juneau's kinds are ignored, because a newer version may have written them. With `lean`,
-    those of all kinds are.
+    A newer version may have written it. So unknown fields of juneau's kinds are ignored, and with `lean`
+    those of all kinds. Unknown values of enumerations are logged and kept: see `unknown_values`.
     """
+    unknown = UnknownValues()
     try:
-        return kind.model_validate(found, extra=_extra(kind, lean=lean))
+        parsed = kind.model_validate(found, extra=_extra(kind, lean=lean), context=unknown)
     except ValidationError as error:
         raise _unreadable(kind, found, error) from error
+    _log_unknown(parsed, unknown)
+    return parsed
 
 
-async def read_in_time_slices(kind: type[R], found: dict[str, Any], *, lean: bool = False) -> R:
-    """Parse an object without blocking the event loop, even if it is large. Raise StoreError if it is
-    invalid.
+async def read_in_time_slices(
+    kind: type[R], found: dict[str, Any], *, lean: bool = False, is_stored: bool = False
+) -> R:
+    """As `read`, but without blocking the event loop, even if the object is large.
 
-    Unknown fields of juneau's kinds are ignored. With `lean`, those of all kinds are.
+    Unknown values of enumerations are errors unless the object `is_stored`.
     """
+    unknown = UnknownValues() if is_stored else None
     try:
-        return await nonblocking_decoding.validate(kind, found, _extra(kind, lean=lean))
+        parsed = await nonblocking_decoding.validate(kind, found, _extra(kind, lean=lean), unknown)
     except ValidationError as error:
         raise _unreadable(kind, found, error) from error
+    _log_unknown(parsed, unknown)
+    return parsed
+
+
+def _log_unknown(resource: Resource, unknown: UnknownValues | None) -> None:
+    if unknown:
+        log.warning(
+            "read %s: this release does not know %.300s, so entries with that fail closed (upgrade juneau)",
+            resource,
+            ", ".join(sorted(unknown)),
+        )
 
 
 def _extra(kind: type[Resource], *, lean: bool) -> Literal["ignore"] | None:

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, TypeVar, get_args, get_origin
 from pydantic import BaseModel, ValidationError
 
 from juneau.base.time_slices import checkpoint
+from juneau.control.api.resources.unknown_values import UnknownValues
 from juneau.control.store.cached_objects import share_parts
 
 _BYTES_PER_STEP: Final = 64 << 10
@@ -62,8 +63,13 @@ def _loads_with_pauses(text: bytes) -> Any:
     return json.loads(text, object_hook=pause)
 
 
-async def validate(model: type[_M], data: dict[str, Any], extra: Literal["ignore"] | None) -> _M:
-    """Validate `data` as `model.model_validate` does, in short steps.
+async def validate(
+    model: type[_M],
+    data: dict[str, Any],
+    extra: Literal["ignore"] | None,
+    unknown: UnknownValues | None = None,
+) -> _M:
+    """Validate `data` as `model.model_validate` does, in short steps. `unknown` is its context.
 
     In a large object, the nested models are validated first, one by one. If the object is small and `extra`
     is "ignore", the result shares strings and sets with other objects, to save memory.
@@ -74,21 +80,23 @@ async def validate(model: type[_M], data: dict[str, Any], extra: Literal["ignore
         for name, inner in _nested(model):
             value = data.get(name)
             if isinstance(value, list):
-                data[name] = [await _validate_part(inner, each, extra) for each in value]
+                data[name] = [await _validate_part(inner, each, extra, unknown) for each in value]
             elif value is not None:
-                data[name] = await _validate_part(inner, value, extra)
+                data[name] = await _validate_part(inner, value, extra, unknown)
     await checkpoint()
-    found = model.model_validate(data, extra=extra)
+    found = model.model_validate(data, extra=extra, context=unknown)
     if extra == "ignore" and not is_large:  # the names of unknown fields must not be kept for sharing
         share_parts(found)
     return found
 
 
-async def _validate_part(model: type[BaseModel], data: object, extra: Literal["ignore"] | None) -> object:
+async def _validate_part(
+    model: type[BaseModel], data: object, extra: Literal["ignore"] | None, unknown: UnknownValues | None
+) -> object:
     """Validate a nested model. Return an invalid one as it is, so that the error has the full path."""
     with suppress(ValidationError):
         if isinstance(data, dict):
-            return await validate(model, data, extra)
+            return await validate(model, data, extra, unknown)
     return data
 
 

@@ -22,6 +22,9 @@ def _record(record: res.DNSRecord, *_: object) -> DnsRecord | None:
     if _is_duplicate(record.status):
         return None  # the older record with this name answers
     spec = record.spec
+    is_known = spec.type == "A"
+    if not is_known:
+        return None  # a later release's type: it must not answer queries for A
     return DnsRecord(
         name=record.name,
         zone=spec.zone,

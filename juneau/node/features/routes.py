@@ -9,6 +9,8 @@ from pydantic.alias_generators import to_snake
 
 from juneau.control.api import resources as res
 from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT
+from juneau.control.api.resources import unknown_values
+from juneau.control.api.resources.routing_and_peering import VIA_TYPES
 from juneau.model.cluster import (
     ClusterView,
     Route,
@@ -54,9 +56,13 @@ def _route_table(table: res.RouteTable, *_: object) -> RouteTable | None:
 
 
 def _route(route: res.ResolvedRoute) -> Route:
-    """Convert a route of a RouteTable's status. One that is not active becomes a blackhole."""
+    """Convert a route of a RouteTable's status. One that is unknown or not active becomes a blackhole."""
+    if route.via.type not in VIA_TYPES:
+        problem = unknown_values.explain("type", route.via.type)
+        return Route(route.dst, "blackhole", problem=problem, declared_via=route.via.type)
     if route.state != "Active":
         return Route(route.dst, "blackhole", problem=route.message, declared_via=route.via.type)
+
     # The field of `via` that names the target is called like the type.
     target = route.subnet or getattr(route.via, to_snake(route.via.type), "")
     return Route(route.dst, route.via.type, target)

@@ -663,7 +663,7 @@ class NodeReconciler:
         Raises _NotYet if its Subnet, Vpc or Pod is not known yet, or its address or MAC is invalid.
         """
         spec = endpoint.spec
-        if spec.node_name != self._name:
+        if spec.node_name != self._name or spec.type != "Pod":  # a later release may add types
             return None
         try:
             ifindex = socket.if_nametoindex(spec.host_interface)

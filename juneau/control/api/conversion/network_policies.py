@@ -40,6 +40,7 @@ from juneau.model.netpol.semantics import (
 )
 from juneau.model.policy import is_carried
 
+_OPERATORS: Final = ("In", "NotIn", "Exists", "DoesNotExist")
 _NEVER_SERVED: Final = ("selectors", "pairs")
 """The names of the size limits above which a stored policy allows nothing: that on peers with selectors, and
 that on (peer, port) pairs. A policy that exceeds only other limits is still enforced, if it fits into the
@@ -52,8 +53,8 @@ octal.
 
 
 def shortfalls(given: NetworkPolicy) -> Iterator[str]:
-    """Yield a message if a policy has SCTP ports, which allow nothing, and one if it is so large that it
-    allows nothing at all.
+    """Yield a message if a policy has SCTP ports, which allow nothing, and one if it allows nothing at all,
+    as when it is too large.
     """
     if any(port.protocol == "SCTP" for rule in rules_of(given) for port in rule.ports):
         yield "in a Subnet, a port with protocol SCTP allows nothing (only a rule without ports allows SCTP)"
@@ -68,7 +69,10 @@ def policy_of(given: NetworkPolicy) -> Policy:
     """
     spec = given.spec
     directions = frozenset(each for each in Direction if each.title() in spec.directions)
-    return Policy(given.namespace, given.name, selector_of(spec.pod_selector), directions, _Body(given))
+
+    # With an operator of a later Kubernetes, the policy isolates each Pod that it may mean.
+    known = tuple(each for each in selector_of(spec.pod_selector).requirements if each.operator in _OPERATORS)
+    return Policy(given.namespace, given.name, Selector(known), directions, _Body(given))
 
 
 def have_same_spec(one: Policy, other: Policy) -> bool:
@@ -108,6 +112,10 @@ class _Body:
 
     @cached_property
     def problem(self) -> str:
+        for each in self.spec.pod_selector.match_expressions:
+            if each.operator not in _OPERATORS:
+                return f"in a Subnet it allows nothing, because the operator {each.operator!r} is unknown"
+
         found = (text for field, text in excess(self._size) if field in _NEVER_SERVED)
         return next((f"in a Subnet it allows nothing, because {text}" for text in found), "")
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from ipaddress import IPv4Address
+from typing import get_args
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion import storage_keys
 from juneau.control.api.conversion.bandwidth_limits import bandwidth_of
-from juneau.model.cluster import DEFAULT_VPC, Service, ServicePort, Vpc
+from juneau.model.cluster import DEFAULT_VPC, FlowLogMode, Service, ServicePort, Vpc
 from juneau.model.ids import Protocol
 from juneau.model.policy import is_carried
 
@@ -17,6 +18,11 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         return None
     spec = vpc.spec
     storage_key = storage_keys.key_of(vpc)
+
+    flow_log = spec.flow_log or "None"
+    if flow_log not in get_args(FlowLogMode):
+        flow_log = "DenialsAndEgress"  # a later release's mode: an audit must not lose records
+
     return Vpc(
         vpc.name,
         vpc.status.vpc_id,
@@ -27,7 +33,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         settings=spec.service_settings,
         api_server=spec.api_server,
         egress_addresses=spec.egress_addresses,
-        flow_log=spec.flow_log or "None",
+        flow_log=flow_log,
         uid=vpc.metadata.uid,
         caller_addresses=spec.caller_addresses and vpc.name != DEFAULT_VPC,
         caller_range=next(iter(vpc.status.caller_ranges), None),

@@ -27,6 +27,7 @@ from juneau.control.api.resources.meta import (
     Registration,
 )
 from juneau.control.api.resources.network_interface import MAX_NAMED_PORTS, NamedPort
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
 from juneau.model import caller_addresses, policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
@@ -265,7 +266,7 @@ class Pod(BuiltinResource):
 class ServicePort(LenientModel):
     name: str = ""
     port: Annotated[int, Field(ge=1, le=65535)]
-    protocol: Literal["TCP", "UDP", "SCTP"] = "TCP"
+    protocol: Annotated[Literal["TCP", "UDP", "SCTP"], EXTENSIBLE] = "TCP"
     target_port: int | str = 0
     node_port: Annotated[int, Field(ge=0, le=65535)] = 0
     app_protocol: str | None = None

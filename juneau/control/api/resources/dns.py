@@ -28,6 +28,7 @@ from juneau.control.api.resources.meta import (
     Status,
     StrictModel,
 )
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
 from juneau.model.cluster import CLUSTER_DOMAIN
 
 APEX: Final = "@"
@@ -119,7 +120,7 @@ class EndpointSource(StrictModel):
 class PodSource(StrictModel):
     namespace: Label
     """The namespace of the Pods."""
-    interface: Literal["eth0"] = "eth0"
+    interface: Annotated[Literal["eth0"], EXTENSIBLE] = "eth0"
     """The interface whose address is used. Pods have no other one."""
     selector: Annotated[
         LabelSelector,
@@ -132,7 +133,8 @@ class PodSource(StrictModel):
     """Selects the Pods by their labels."""
 
     def selects(self, pod: Pod) -> bool:
-        return pod.namespace == self.namespace and self.selector.matches(pod.metadata.labels)
+        is_known = self.interface == "eth0"
+        return is_known and pod.namespace == self.namespace and self.selector.matches(pod.metadata.labels)
 
 
 class RecordSource(StrictModel):
@@ -156,7 +158,7 @@ class DNSRecordSpec(StrictModel):
     """The DNSZone that the name is in."""
     name: Annotated[RecordName, IMMUTABLE]
     """The name relative to the domain of the zone, for example www or a.b; @ is the domain itself."""
-    type: Literal["A"] = "A"
+    type: Annotated[Literal["A"], EXTENSIBLE] = "A"
     """The type of the record."""
     ttl: Annotated[int, Field(ge=1, le=86400)] = 30
     """How long Pods may cache the answer, in seconds."""

@@ -8,6 +8,7 @@ from typing import Annotated, Literal, TypeAlias
 from pydantic import Field, WithJsonSchema
 
 from juneau.control.api.resources.meta import CelRule, StrictModel
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
 from juneau.model.netpol.semantics import Requirement
 
 LabelKey: TypeAlias = Annotated[str, Field(min_length=1, max_length=317)]
@@ -27,7 +28,7 @@ Labels: TypeAlias = Annotated[
 class LabelRequirement(StrictModel):
     key: LabelKey
     """The name of a label."""
-    operator: Literal["In", "NotIn", "Exists", "DoesNotExist"]
+    operator: Annotated[Literal["In", "NotIn", "Exists", "DoesNotExist"], EXTENSIBLE]
     """What must be true of the label. NotIn also selects objects without it."""
     values: Annotated[tuple[LabelValue, ...], Field(max_length=100)] = ()
     """The values that the operators In and NotIn compare the label with."""

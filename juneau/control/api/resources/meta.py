@@ -24,6 +24,8 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 from pydantic_core import CoreSchema
 
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
+
 GROUP: Final = "juneau.loutres.me"
 API_VERSION: Final = "juneau.loutres.me/v1alpha1"
 ANNOTATION: Final = f"{GROUP}/"
@@ -224,7 +226,7 @@ class ObjectMeta(LenientModel):
 class Condition(StrictModel):
     type: Annotated[str, Field(min_length=1, max_length=316)]
     """The aspect of the object's state, for example Ready."""
-    status: Literal["True", "False", "Unknown"]
+    status: Annotated[Literal["True", "False", "Unknown"], EXTENSIBLE]
     """Whether the condition holds."""
     reason: Annotated[str, Field(min_length=1, max_length=1024)]
     """The cause as a machine-readable CamelCase word."""

@@ -26,6 +26,7 @@ from juneau.control.api.resources.meta import (
     Status,
     StrictModel,
 )
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
 
 NAMESPACE_ALLOWED: Final = "NamespaceAllowed"
 """A condition of the NetworkInterface of a running Pod whose namespace may no longer use its Subnet."""
@@ -107,7 +108,7 @@ class NetworkInterface(CustomResource):
 
 
 class NetworkEndpointSpec(StrictModel):
-    type: Annotated[Literal["Pod"], Field(alias="kind")] = "Pod"
+    type: Annotated[Literal["Pod"], EXTENSIBLE, Field(alias="kind")] = "Pod"
     """The kind of object that has the address."""
     node_name: Name
     """The node that has the interface."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Final, Literal, TypeAlias
+from typing import Annotated, ClassVar, Final, Literal, TypeAlias, get_args
 
 from pydantic import Field
 
@@ -22,10 +22,12 @@ from juneau.control.api.resources.meta import (
     Status,
     StrictModel,
 )
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
 
 ViaType: TypeAlias = Literal[
     "connected", "service", "vpcEndpoint", "vpcPeering", "transitGateway", "natGateway", "blackhole"
 ]
+VIA_TYPES: Final = frozenset(get_args(ViaType))
 AUTOMATIC: Final = ("connected", "service", "vpcEndpoint")
 """The types of routes that the controller adds. In `spec.routes`, routes of these types are ignored."""
 MAX_RESOLVED_ROUTES: Final = 4096
@@ -34,7 +36,7 @@ _ROUTES: Final = Column("Routes-Active", '.status.conditions[?(@.type=="RoutesAc
 
 
 class Via(StrictModel):
-    type: ViaType
+    type: Annotated[ViaType, EXTENSIBLE]
     """The type of target. The types connected, service and vpcEndpoint are added by the controller; a route
     that you write with one of them is ignored."""
     vpc_peering: OptionalName = ""
@@ -67,7 +69,7 @@ class ResolvedRoute(StrictModel):
     """The Subnet that contains the destinations."""
     via: Via
     """The target of this route."""
-    state: Literal["Active", "Blackhole"]
+    state: Annotated[Literal["Active", "Blackhole"], EXTENSIBLE]
     """Whether the route works. A Blackhole drops packets, because its target is missing or not ready."""
     reason: Annotated[str, Field(max_length=128)] = ""
     """Why packets are dropped, as a machine-readable word. Releases before 0.2.0 did not write it."""
@@ -279,11 +281,11 @@ class ResolvedTransitRoute(StrictModel):
     """The TransitGatewayAttachment that packets are forwarded to."""
     vpc: OptionalName = ""
     """The Vpc that packets are forwarded to."""
-    origin: Literal["static", "propagated"]
+    origin: Annotated[Literal["static", "propagated"], EXTENSIBLE]
     """Where the route comes from. A static route is in `spec.routes`, and a propagated one leads to a Subnet
     of an attached Vpc.
     """
-    state: Literal["Active", "Blackhole"]
+    state: Annotated[Literal["Active", "Blackhole"], EXTENSIBLE]
     """Whether the route works. A Blackhole drops packets."""
     reason: Annotated[str, Field(max_length=128)] = ""
     """Why packets are dropped, as a machine-readable word. Releases before 0.2.0 did not write it."""

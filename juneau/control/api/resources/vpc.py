@@ -33,6 +33,7 @@ from juneau.control.api.resources.meta import (
     StrictModel,
     prefix_in,
 )
+from juneau.control.api.resources.unknown_values import EXTENSIBLE
 from juneau.model.caller_addresses import LOOKUP
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, FlowLogMode
 from juneau.model.egress_addresses import MAX_PER_VPC
@@ -128,7 +129,7 @@ class VpcSpec(StrictModel):
     allowed_namespaces: LabelSelector | None = None
     """The namespaces whose Pods and Services may be in the Vpc, by their labels. Default: all; with the
     chart's tenancy.strict, only those whose label juneau.loutres.me/subnet names one of its Subnets."""
-    flow_log: FlowLogMode | None = None
+    flow_log: Annotated[FlowLogMode, EXTENSIBLE] | None = None
     """What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default), denied traffic, or
     also the egress through NATGateways and the HTTP proxy, and to Services with caller addresses."""
     bandwidth: VpcBandwidth | None = None
