@@ -385,7 +385,11 @@ async def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
     if not received:
         return None
     kind = KINDS[received["apiVersion"], received["kind"]]
-    return await read_in_time_slices(kind, received | {"metadata": _metadata(request, field)})
+    # An object with a later release's value can still be corrected or deleted.
+    is_stored = field == "oldObject"
+    return await read_in_time_slices(
+        kind, received | {"metadata": _metadata(request, field)}, is_stored=is_stored
+    )
 
 
 def _metadata(request: Mapping[str, Any], field: str) -> dict[str, Any]:
