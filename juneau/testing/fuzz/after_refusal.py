@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from itertools import islice, zip_longest
+from itertools import islice, product, zip_longest
+from operator import itemgetter
 from typing import Final
 
 from juneau.netstack.types import MILLISECOND
@@ -31,17 +32,25 @@ def after_a_refusal(session: Session) -> Family[Case]:
     steps = session.steps
     requests = list(filter(session.has_reply, session.messages))
 
-    def of_request(index: int) -> Iterator[Case]:
+    def of_request(index: int) -> Iterator[tuple[tuple[int, bool], Case]]:
+        """Yield the cases that refuse this request, each after its rank. The lowest is the likeliest."""
         data = session.messages[index]
         following = [later for later in requests if later > index][:1]
+        valid_requests = dict.fromkeys([*following, index, requests[-1]])
+        beginnings = dict.fromkeys([session.through(0), steps[:index]])
+
         for edit in unknown_words(data):
             refused = Send(apply(data, edit, with_lengths=True)), steps[index + 1], _REST_OF_REFUSAL
-            for valid in dict.fromkeys([*following, index, requests[-1]]):
-                for before in dict.fromkeys([session.through(0), steps[:index]]):
-                    yield Case((*before, *refused, *steps[valid : valid + 2]))
 
-    in_turn = (case for cases in zip_longest(*map(of_request, requests)) for case in cases if case)
-    cases = list(dict.fromkeys(islice(in_turn, _MAX_CASES)))
+            # For an unknown first argument, such as a path, a server refuses early but keeps the connection.
+            is_first_argument = len(data[: edit.start + 1].split()) == 2
+            for variant, (valid, before) in enumerate(product(valid_requests, beginnings)):
+                yield (variant, not is_first_argument), Case((*before, *refused, *steps[valid : valid + 2]))
+
+    # A short budget tries only a few cases, so each word gets one before any gets a second.
+    in_turn = (each for turn in zip_longest(*map(of_request, requests)) for each in turn if each)
+    ranked = sorted(islice(in_turn, _MAX_CASES), key=itemgetter(0))
+    cases = list(dict.fromkeys(case for _, case in ranked))
     return Family("after a refusal", len(cases), iter(cases), weight=2, may_batch=False)
 
 

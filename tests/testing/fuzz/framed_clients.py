@@ -38,6 +38,7 @@ class Client:
         self.address, self.bug, self.streams = (host, port), bug, None
         self.lock = asyncio.Lock()
         self.retries = 2 if bug == "retries a dead connection" else 0
+        self.free_slots = 10
 
     async def call(self, word):
         async with self.lock:
@@ -63,11 +64,15 @@ class Client:
     async def connect(self):
         if self.bug == "gave up":
             raise ConnectionError("the server is down")
+        if not self.free_slots:
+            raise TimeoutError("the pool has no free slot")
         try:
             self.streams = await asyncio.open_connection(*self.address)
         except ConnectionRefusedError:
             if self.bug == "gives up when refused":
                 self.bug = "gave up"
+            if self.bug == "loses a slot when refused":
+                self.free_slots -= 1
             raise
 
 

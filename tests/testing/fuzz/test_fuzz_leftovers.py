@@ -160,6 +160,12 @@ def test_an_unread_body_spoils_the_next_request(tmp_path):
     assert_script_tells_apart(finding, leaves_body, skips_body)
 
 
+def test_the_first_case_finds_an_unread_body():
+    search = _prepare(leaves_body, {"tcp": PORT, "session": UPLOAD})
+    first = next(after_a_refusal(search.session).cases)
+    assert search.judge.verdict(first).key == ("next-request", "unread")
+
+
 def test_a_buffer_that_a_refusal_does_not_clear_spoils_the_next_request(tmp_path):
     case = failing_after_refusal(keeps_refused_words, [b"ping\n"])
     finding = only_finding(

@@ -26,6 +26,7 @@ BUGS = {
     "trips_over_a_reset": (CallFault(2, "idle-reset", 100), "leaks:idle-close@"),
     "retries_a_dead_connection": (CallFault(2, "idle-end", 100), "idle:idle-close@"),
     "gives_up_when_refused": (CallFault(0, "restart", 1_300), "leaks:restart@"),
+    "loses_a_slot_when_refused": (CallFault(0, "restart", 100, times=11), "leaks:restart@"),
     "keeps_a_damaged_connection": (CallFault(2, "mutate", data=b"qz\r\n"), "results:later-call:damage@"),
     "hangs_without_its_reader": (CallFault(2, "repeat"), "hangs:ended:InvalidStateError:"),
     "loses_its_reader": (CallFault(2, "repeat"), "hangs:ended:InvalidStateError:"),

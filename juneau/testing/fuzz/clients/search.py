@@ -59,6 +59,8 @@ _DROPPED_MS: Final = {
 For "idle-reset" and "idle-end", it is the time from the end of the connections to the next call; with 0, the
 client learns of the end only during that call. For "restart", it is how long the server refuses connections.
 """
+_BRIEF_RESTART_MS: Final = 100
+"""The duration of a restart that is repeated. A finding's script waits for each in real time."""
 _NOT_COMBINED: Final = "idle", "restart", "short-send", *driver.DAMAGES
 
 
@@ -207,7 +209,10 @@ class ClientSearch(Search[Faults]):
             self.report.notes.append(
                 "Two calls at once do not get their results, so that was not tried further."
             )
-        in_turn = self._kinds_in_turn(mixed, random)
+
+        # A pool may also lose a slot for each connect that is refused.
+        refused = [CallFault(call, "restart", _BRIEF_RESTART_MS) for call in range(self.judge.count)]
+        in_turn = [refused[0], *self._kinds_in_turn(mixed, random), *refused[1:]]
         for times in REPEATS:
             yield f"repeated {times} times", [replace(fault, times=times) for fault in in_turn]
 
