@@ -14,7 +14,7 @@ import pytest
 from packaging.version import Version
 
 import juneau
-from juneau.services import VirtualService, VpcService, shared
+from juneau.services import ServiceSettings, VirtualService, VpcService, shared
 from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
 
@@ -240,6 +240,55 @@ def test_a_bug_in_stop_fails_a_test():
 
     with pytest.raises(KeyError, match="orders"), ServiceNetwork(Shop) as net:
         net.run(ask("shop"), on=net.pod("blue"))
+
+
+# The fuzzer
+
+
+@pytest.mark.slow
+def test_accepted_ids_of_a_public_page_keep_working(tmp_path):
+    from juneau.testing.fuzz import check_tenants
+
+    visitors = [b"nobody"]
+
+    class Board(VpcService):
+        tcp_ports = (80,)
+
+        async def handle_tcp(self, reader, writer):
+            visitors.append((await reader.readline()).strip())
+            body = b"visitor=" + visitors.pop(0)
+            writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+
+    accept = tmp_path / "accepted.txt"
+    accept.write_text("tenants:content-length It is public.\ntenants:visitor It is public.\n")
+    assert "tenants:visitor" in check_tenants(Board, session=[b"ann\n"], accept=accept).accepted
+
+
+@pytest.mark.slow
+@right_since("0.8.0", Reason.CORRECTED_RESULT)
+def test_an_account_for_each_vpc_is_no_leak(tmp_path):
+    from juneau.testing.fuzz import check_tenants
+
+    orders_by_account = {}
+
+    class Settings(ServiceSettings):
+        account: str = ""
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+        settings_class = Settings
+
+        async def handle_tcp(self, reader, writer):
+            orders = orders_by_account.setdefault(self.settings_of(self.vpc).account, [])
+            orders.append(await reader.readline())
+            writer.write(b"%d orders\n" % len(orders))
+
+    def setup(net):
+        for vpc in ("blue", "green"):
+            net.vpc(vpc, settings={"shop": {"account": vpc}})
+
+    report = check_tenants(Shop, session=[b"tea\n"], setup=setup, output=tmp_path, run_scripts=False)
+    assert report.findings == []
 
 
 # Web applications

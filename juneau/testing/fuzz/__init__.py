@@ -209,7 +209,8 @@ def check_tenants(server: Any, **options: Unpack[Options]) -> Report:
     """Check only that `server` keeps VPCs apart, with all cases that `fuzz` has for that, and no budget.
 
     Pass `session` or `client`. The session should store something, and read it in a later message. Raise
-    BugsFound at the first finding, and FuzzError if a case cannot run.
+    BugsFound at the first finding, and FuzzError if a case cannot run. Warn if the data of a real server
+    prevents a verdict.
     """
     __tracebackhide__ = True
     if options.get("tenants") is False or "tenants" in checks_to_skip(options.get("skip", ())):
@@ -225,6 +226,8 @@ def check_tenants(server: Any, **options: Unpack[Options]) -> Report:
     report = search.finish()
     if report.findings:
         raise BugsFound(report)
+    if search.tenants_warning:
+        warnings.warn(search.tenants_warning, RuntimeWarning, stacklevel=2)
     return report
 
 

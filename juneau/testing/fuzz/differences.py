@@ -44,6 +44,8 @@ class Difference(NamedTuple):
     label: str
     """The last name before the difference in its line, such as that of a header or a field; or ""."""
     features: frozenset[Hashable]
+    offset: int
+    """Where it begins in the expected reply."""
 
 
 def is_constant_in_either(expected: set[int], received: set[int]) -> bool:
@@ -144,7 +146,7 @@ def _differences(index: int, expected: bytes, received: bytes) -> Iterator[Diffe
         if b"\n" in between or _NAME.search(between):
             label = label_after(between)
         previous_end = old_offsets[old_span.stop]
-        yield Difference(index, parts[0], parts[1], label, frozenset(features))
+        yield Difference(index, parts[0], parts[1], label, frozenset(features), old_offsets[old_span.start])
 
 
 def _unequal_spans(old: list[bytes], new: list[bytes], start: int) -> Iterator[tuple[slice, slice]]:

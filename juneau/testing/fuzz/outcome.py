@@ -126,6 +126,8 @@ class Outcome:
     """The results of the calls, if a client is fuzzed."""
     transcripts: list[Transcript] = field(default_factory=list)
     """One for each client of a case with `other`."""
+    real_servers: list[str] = field(default_factory=list)
+    """In such a case, the names of the hosts that `setup` has added with `real_server`."""
     growing: list[Growth] = field(default_factory=list)
     program: Program = field(default_factory=Program)
     trace: Trace = field(default_factory=Trace)

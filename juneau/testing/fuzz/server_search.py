@@ -28,7 +28,7 @@ from juneau.testing.fuzz.after_refusal import after_a_refusal
 from juneau.testing.fuzz.cases import Cases, on_the_link
 from juneau.testing.fuzz.checks import Judge
 from juneau.testing.fuzz.ids import Key, at_place, id_of, without_place
-from juneau.testing.fuzz.interference.cases import beside_another_vpc, simultaneous
+from juneau.testing.fuzz.interference.cases import BESIDE_ANOTHER_VPC, beside_another_vpc, simultaneous
 from juneau.testing.fuzz.outcome import Outcome
 from juneau.testing.fuzz.places import Line
 from juneau.testing.fuzz.problems import VALID, Problem, problem_of
@@ -84,6 +84,8 @@ class ServerSearch(Search[Case]):
         recording = plain.recording
         self.session = Session(recording.steps or (), udp=target.udp)
         self.judge = judge = Judge(target, self.session, plain.cpu_s, skip, strict=strict)
+        self.tenants_warning = ""
+        """The part of `warning` that also applies to `check_tenants`."""
         self._packets = recording.packets
         self._short_reads: dict[Session, dict[Line, set[Key]]] = {}
         if target.client is not None:
@@ -105,6 +107,9 @@ class ServerSearch(Search[Case]):
             warning = f"Some cases with a second VPC or client were not judged, because {obstacle}"
             self.warning = f"{self.warning}\n{warning}".lstrip()
 
+        if BESIDE_ANOTHER_VPC in self.report.tried and not self.report.findings:
+            self._report_unjudged_servers()
+
         report = super().finish()
         if self.plain.steps is not None:
             report.session = script.code_of_list("session", self.plain.steps)
@@ -113,6 +118,23 @@ class ServerSearch(Search[Case]):
         if self.judge.refusals:
             report.notes.append("To report these refusals as findings, pass --strict or strict=True.")
         return report
+
+    def _report_unjudged_servers(self) -> None:
+        interference = self.judge.interference
+        servers = interference.unjudged_servers()
+        if not servers:
+            return
+
+        text = (
+            "The fuzzer cannot judge whether a new VPC gets the data of a deleted one, unless `setup` empties"
+            f" {', '.join(servers)}: a real server keeps the data of earlier cases, and no reply has shown a"
+            " value that the previous message had stored."
+        )
+        if interference.varies_between_runs(self.session.steps):
+            self.tenants_warning = text
+            self.warning = f"{self.warning}\n{text}".lstrip()
+        else:  # `setup` may empty them, or the service may only read
+            self.report.notes.append(text)
 
     def check_tenants(self) -> None:
         """Try all cases with another VPC, and no others."""

@@ -85,26 +85,38 @@ class Vpcs:
             vpc_id += 1
         last_vni = max((subnet.vni for subnet in view.subnets.values()), default=0)
         subnets = [replace(subnet, vni=last_vni + n) for n, subnet in enumerate(self._subnets_for(name), 1)]
-        await self._create(name, vpc_id, subnets)
+        await self._create(name, vpc_id, subnets, self.first.settings)
 
     async def replace_first(self) -> str:
         """Delete the first VPC, and create one with its usual name and ids. Return that name."""
-        self.net.delete_vpc(self.first.name)
         if self._is_renamed:
-            await self._create(_FIRST_NAME, _FIRST_ID, self._subnets_for(_FIRST_NAME))
+            self.net.delete_vpc(self.first.name)
+            await self._create(_FIRST_NAME, _FIRST_ID, self._subnets_for(_FIRST_NAME), self.first.settings)
             return _FIRST_NAME
 
-        await self._create(self.first.name, self.first.vpc_id, self._subnets)
+        # The new VPC is another tenant's, and settings may name a tenant's account at an upstream server.
+        # So it gets those of the second VPC, if `setup` has created one.
+        settings = self.first.settings
+        subnets = self._subnets
+        second = self.net.view.vpcs.get(self.second_name())
+        if second is not None:
+            settings = second.settings
+            subnets = [replace(subnet, settings=self._subnet_of(second.name).settings) for subnet in subnets]
+
+        self.net.delete_vpc(self.first.name)
+        await self._create(self.first.name, self.first.vpc_id, subnets, settings)
         return self.first.name
 
     def _subnets_for(self, vpc: str) -> list[Subnet]:
         numbered = enumerate(self._subnets, 1)
         return [replace(subnet, name=f"{vpc}-subnet-{number}", vpc=vpc) for number, subnet in numbered]
 
-    async def _create(self, name: str, vpc_id: int, subnets: list[Subnet]) -> None:
+    async def _create(self, name: str, vpc_id: int, subnets: list[Subnet], settings: Settings) -> None:
         delay_s = 0.001
         await asyncio.sleep(delay_s)  # a deleted VPC of this name stops listening first
-        vpc = replace(self.first, name=name, vpc_id=vpc_id, uid=uid_of(name), original_uid="")
+        vpc = replace(
+            self.first, name=name, vpc_id=vpc_id, uid=uid_of(name), original_uid="", settings=settings
+        )
         self.net.put(vpc, *subnets)
 
         while delay_s < self._start_s:

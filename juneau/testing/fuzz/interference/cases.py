@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import combinations, islice, permutations, zip_longest
+from itertools import chain, combinations, islice, permutations, zip_longest
 from typing import Final
 
 from juneau.testing.fuzz.cases import PAUSES
+from juneau.testing.fuzz.interference.marks import marked
 from juneau.testing.fuzz.interference.others import OtherVpc, RacingClient
 from juneau.testing.fuzz.mutations import Edit, apply
 from juneau.testing.fuzz.run import NEXT_BYTES, Case
@@ -25,8 +26,17 @@ _END_OF_VALUE: Final = re.compile(rb"[0-9A-Za-z](?![0-9A-Za-z])|[^\t\r\n -~]\Z")
 
 
 def beside_another_vpc(session: Session) -> Family[Case]:
-    kinds = _whole, _tails, _unfinished, _with_gaps, _interrupted, _with_other_data, _with_longer_data
-    return _family(BESIDE_ANOTHER_VPC, (kind(session) for kind in kinds), weight=16)
+    kinds = [
+        _whole(session),
+        chain(_tails(session), _with_marked_data(session)),  # a finding is clearer with the user's own values
+        _unfinished(session),
+        _with_gaps(session),
+        _interrupted(session),
+        _with_other_data(session),
+        _interleaved(session),
+        _with_longer_data(session),
+    ]
+    return _family(BESIDE_ANOTHER_VPC, kinds, weight=16)
 
 
 def simultaneous(session: Session) -> Family[Case]:
@@ -119,6 +129,31 @@ def _with_other_data(session: Session) -> Iterator[Case]:
         yield _case(session.steps, OtherVpc("before"), steps)
         yield _case(session.steps, OtherVpc("together"), steps)
         if number + 1 < len(session.messages):
+            yield _case(session.steps, OtherVpc("replaced"), steps)
+
+
+def _interleaved(session: Session) -> Iterator[Case]:
+    """Yield cases like `_with_other_data` in which the requests of both VPCs can share an upstream query or a
+    pooled connection.
+    """
+    for number, steps in _with_one_value_changed(session):
+        # The request that comes second joins the first one's query. The newer VPC's Pod sends first.
+        yield _case(session.steps, OtherVpc("together", is_older=False), steps)
+
+        # A connection keeps what its last user has selected, such as a schema.
+        if number + 1 < len(session.messages):
+            yield _case(session.steps, OtherVpc("between", number + 1), steps)
+
+
+def _with_marked_data(session: Session) -> Iterator[Case]:
+    """Yield cases in which the deleted VPC has stored a marked value. No other case may send one."""
+    for number, steps in _with_one_value_changed(session, marked):
+        if number + 1 < len(session.messages):
+            # The other VPC stops after its next message, as the session may end by deleting its data.
+            next_message = list(session.messages)[number + 1]
+            without_store = without_messages(session.steps, number, number + 1)
+            yield _case(without_store, OtherVpc("replaced"), steps[: session.end_of(next_message)])
+        else:  # this message or an earlier one may read
             yield _case(session.steps, OtherVpc("replaced"), steps)
 
 

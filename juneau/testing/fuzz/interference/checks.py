@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import re
 from collections.abc import Callable, Iterator, Sequence
 from itertools import permutations
 from pathlib import Path
@@ -24,11 +25,12 @@ from juneau.testing.fuzz.differences import (
     lasting,
     names_in,
 )
+from juneau.testing.fuzz.interference.marks import marked_words
 from juneau.testing.fuzz.interference.others import OtherVpc, RacingClient
 from juneau.testing.fuzz.interference.run import SAME_TIMES, RacePlan, RaceRun, TenantsPlan, TenantsRun
 from juneau.testing.fuzz.interference.tokens import LONG_WORD, Token
 from juneau.testing.fuzz.outcome import Outcome, Transcript
-from juneau.testing.fuzz.problems import Problem, excerpt
+from juneau.testing.fuzz.problems import SHOWN_BYTES, Problem, excerpt
 from juneau.testing.fuzz.run import NEXT_BYTES, Case
 from juneau.testing.fuzz.session import Steps, messages
 
@@ -45,6 +47,11 @@ _STORIES: Final = {
     "deleted": "A Pod of another VPC comes first. That VPC is deleted at this VPC's message {at} (from 0)",
     "replaced": "A Pod of another VPC comes first. That VPC is deleted, and this VPC gets its name and id",
 }
+_SUMMARIES: Final = {
+    "deleted": "a reply changes when another VPC is used and deleted",
+    "replaced": "a reply depends on a deleted VPC that had the same name and id",
+}
+_HTTP_HEAD: Final = re.compile(rb"HTTP/1\.\d .*?\r\n\r\n", re.DOTALL)
 _IF_INTENDED: Final = (
     "If VPCs are meant to share this, write the id and your reason into the file of --accept (accept=).\n"
     "Without its part from @ on, the id covers all requests."
@@ -65,6 +72,8 @@ class InterferenceJudge:
         self._outcomes: dict[tuple[_Plan, int], Outcome] = {}
         self._constants: set[bytes] = set()
         """The words of replies that are known not to depend on the seed."""
+        self._reads_marks = False
+        """Whether the session has read a marked value back, so that `_marked_values` can see a leak."""
 
     def problems(
         self, case: Case, tokens: tuple[Token, ...], capture: Path | None = None
@@ -86,6 +95,7 @@ class InterferenceJudge:
             if isinstance(plan, RacePlan):
                 yield from self._race(plan)
             else:
+                yield from self._marked_values(plan)
                 yield from self._changed_replies(plan)
                 yield from self._shared_tokens(plan)
         except _NotRun as error:
@@ -102,6 +112,11 @@ class InterferenceJudge:
             raise _NotRun(outcome.failure or outcome.crash or f"the server hangs:\n{outcome.hang}")
         return outcome
 
+    def _replies_now(self, plan: TenantsPlan) -> list[bytes]:
+        """Return the first client's replies in a new run, which finds what earlier ones have stored."""
+        self._outcomes.pop((plan, 0), None)
+        return self._outcome(plan, 0).transcripts[0].replies
+
     def _own_replies(self, plan: _Plan) -> Replies:
         return lambda seed: self._outcome(plan, seed).transcripts[0].replies
 
@@ -109,6 +124,44 @@ class InterferenceJudge:
         return lambda seed: [b"".join(replies) for _, replies in self._outcome(plan, seed).transcripts]
 
     # Tenants
+
+    def _marked_values(self, plan: TenantsPlan) -> Iterator[Problem]:
+        """Yield a problem for each reply with a value that the deleted VPC has stored outside the run."""
+        marks = marked_words(messages(plan.other_steps or ())) - marked_words(messages(plan.steps))
+        if not marks or plan.other.when != "replaced":
+            return
+
+        # The reply to the marked message may merely echo it.
+        own, other = self._outcome(plan, 0).transcripts
+        if marks & marked_words(other.replies[-1:]) and not marks & marked_words(other.messages[-1:]):
+            self._reads_marks = True
+
+        # If the value does not outlast the run, the comparison with the control run finds it.
+        leaked = marks & marked_words(own.replies)
+        if not leaked or not leaked & marked_words(self._replies_now(plan.control())):
+            return
+
+        for index, reply in enumerate(own.replies):
+            for word in sorted(leaked & marked_words([reply])):
+                origin = _origin(label_after(reply[: reply.index(word)]) or "reply", plan.steps, index)
+                if ("tenants", origin) not in self._known:
+                    crossed = f"What has crossed: {excerpt(word)}, which only the deleted VPC has sent"
+                    yield Problem("tenants", origin, _SUMMARIES["replaced"], self._details(plan, crossed))
+
+    def unjudged_servers(self) -> list[str]:
+        """Return the real servers in which data of earlier runs may have hidden that of a deleted VPC."""
+        if self._reads_marks:
+            return []
+        outcomes = [outcome for (plan, _), outcome in self._outcomes.items() if isinstance(plan, TenantsPlan)]
+        return sorted({name for outcome in outcomes for name in outcome.real_servers})
+
+    def varies_between_runs(self, steps: Steps) -> bool:
+        """Return whether a new VPC gets other replies in each of three equal runs, as from a counter."""
+        plan = TenantsPlan.of(steps, OtherVpc("replaced"), steps, ()).control()
+        try:
+            return len({tuple(self._replies_now(plan)) for _ in range(3)}) == 3
+        except _NotRun:  # `obstacle` reports such a service
+            return False
 
     def _changed_replies(self, plan: TenantsPlan) -> Iterator[Problem]:
         def origin_of(difference: Difference) -> str:
@@ -122,18 +175,16 @@ class InterferenceJudge:
         differences = lasting(alone, beside_other, is_new)
         if not differences and alone(0) != beside_other(0):
             differences = list(filter(is_new, self._after_others_token(plan)))
+        differences = _bodies_first(differences, alone, beside_other)
 
-        summaries = {
-            "deleted": "a reply changes when another VPC is used and deleted",
-            "replaced": "a reply depends on a deleted VPC that had the same name and id",
-        }
-        summary = summaries.get(plan.other.when, "a reply depends on another VPC")
+        summary = _SUMMARIES.get(plan.other.when, "a reply depends on another VPC")
         for difference in differences:
             in_reply = [each for each in differences if each.reply == difference.reply]
             changes = [f"{excerpt(each.received)} in place of {excerpt(each.expected)}" for each in in_reply]
+            start = max(0, difference.offset - SHOWN_BYTES // 2)
             crossed = (
-                f"without the other VPC: {excerpt(alone(0)[difference.reply])}\n"
-                f"with the other VPC:    {excerpt(beside_other(0)[difference.reply])}\n"
+                f"without the other VPC: {excerpt(alone(0)[difference.reply], start)}\n"
+                f"with the other VPC:    {excerpt(beside_other(0)[difference.reply], start)}\n"
                 f"What has crossed: {'; '.join(changes[:5])}"
             )
             yield Problem("tenants", origin_of(difference), summary, self._details(plan, crossed))
@@ -235,6 +286,25 @@ class InterferenceJudge:
             lines += [f"{title}:", f"  A receives {excerpt(reply)}, and later {excerpt(b''.join(later))}"]
             lines.append(f"  B receives {excerpt(other.replies[-1])}")
         yield problem._replace(details="\n".join(lines))
+
+
+def _bodies_first(differences: list[Difference], alone: Replies, beside_other: Replies) -> list[Difference]:
+    """Put what differs in an HTTP body before the headers that may only follow from it, such as ETag. Leave
+    out the length of such a body.
+    """
+
+    def is_in_head(difference: Difference) -> bool:
+        head = _HTTP_HEAD.match(alone(0)[difference.reply])
+        return head is not None and difference.offset < head.end()
+
+    def is_length_of_changed_body(difference: Difference) -> bool:
+        if not is_in_head(difference) or difference.label.lower() != "content-length":
+            return False
+        # `differences` lacks a body that the user has accepted, so look again.
+        in_reply = lasting(alone, beside_other, lambda each: each.reply == difference.reply)
+        return not all(map(is_in_head, in_reply))
+
+    return sorted((each for each in differences if not is_length_of_changed_body(each)), key=is_in_head)
 
 
 def _words(replies: Sequence[bytes]) -> set[bytes]:

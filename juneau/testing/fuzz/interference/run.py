@@ -20,6 +20,7 @@ from juneau.testing.fuzz.session import Steps, duration, exchanges
 from juneau.testing.fuzz.target import LINK, Target
 from juneau.testing.fuzz.vpcs import Vpcs, uid_of
 from juneau.testing.network import Host
+from juneau.testing.network.real_servers.relay_host import RealServerHost
 from juneau.testing.strategies import Pause, Receive, Reconnect, Send
 
 Order: TypeAlias = Literal["at once", "first", "second"]
@@ -96,6 +97,8 @@ class _TwoClientsRun(Run):
         peers = await self._interact()
         await asyncio.sleep(_LATE_REPLY_S)
         self.outcome.transcripts = [peer.transcript() for peer in peers]
+        hosts = self.bed.net.hosts.values()
+        self.outcome.real_servers = [host.name for host in hosts if isinstance(host, RealServerHost)]
         self.outcome.observed.raised = self._take_raised()
 
     async def _interact(self) -> list[_Peer]:
