@@ -151,7 +151,10 @@ class Connections(Comparison):
         for world in self.worlds:
             for program in world.programs:
                 program.wakes_tasks = False  # the pieces in which the data arrives differ
-            world.step(side, partial(world.programs[side].write_small_pieces, count, size))
+            writer = world.programs[side]
+            world.turn(side, partial(writer.write_small_pieces, count, size))
+            world.run(side, asyncio.sleep(0.002))  # our `drain` yields by a timer, for which no turn waits
+            world.step(side, writer.write)  # a byte whose position the peer logs
 
         on_asyncio, _, ours = self.worlds
         assert ours.log == on_asyncio.log

@@ -184,12 +184,11 @@ class Tcp(Program):
             self.flood_end = self.sent
 
     def write_small_pieces(self, count, size):
-        """Write `count` times in one callback, and then a byte whose position the peer logs."""
+        """Write `count` times in one callback."""
         for _ in range(count):
             self.transport.write(bytes(size))
             self.sent += size
         self.note("write buffer", self.transport.get_write_buffer_size())
-        self.write()
 
     def write_eof(self):
         if not self.tls and not self.transport.is_closing() and self._may_send():
