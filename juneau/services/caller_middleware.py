@@ -198,7 +198,7 @@ def with_caller(handle: _Handler, *, lookup: str = LOOKUP_URL) -> _Handler:
     return identified
 
 
-def _add_extra_info(writer: asyncio.StreamWriter, extra: dict[str, Any]) -> None:
+def _add_extra_info(writer: asyncio.StreamWriter, extra: _Message) -> None:
     """Extend the writer and not its transport: uvloop's is immutable, and `start_tls` replaces it."""
 
     def get_extra_info(name: str, default: Any = None) -> Any:
