@@ -79,6 +79,8 @@ class Vpc:
     """The limits on the VPC's traffic across each node's link."""
     egress_addresses: tuple[IPv4Address, ...] = ()
     """The source addresses that the operator has assigned to this VPC's NATGateways."""
+    routed_cidrs: tuple[IPv4Network, ...] = ()
+    """The CIDRs in which the cluster network can reach Pods of other VPCs. Only Vpc `default` has them."""
 
     @property
     def storage_key(self) -> str:

@@ -95,7 +95,7 @@ def test_every_kind_can_be_explained(kind: type):
         (
             "vpcendpoint.spec.servce",
             "VpcEndpoint.spec has no field servce "
-            "(known: vpc, service, dnsNames, ingress, maxPodAddresses, address)",
+            "(known: vpc, service, dnsNames, ingress, serveClusterIP, maxPodAddresses, address)",
         ),
         ("vpc.spec.enforceSecurityGroups.x", "Vpc.spec.enforceSecurityGroups has no field x (known: none)"),
         ("vpcendpont", "unknown kind 'vpcendpont' (did you mean vpcendpoints?)"),

@@ -149,6 +149,16 @@ spec:
                     maxItems: 16
                     type: array
                 type: object
+              clusterPorts:
+                description: The TCP ports that all ordinary Pods and nodes reach at the address of each Pod of
+                  the Subnet. The Subnet must be inside the routedCIDRs of Vpc default, and its Vpc must be a provider.
+                items:
+                  maximum: 65535
+                  minimum: 1
+                  type: integer
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: set
             required:
             - vpc
             - cidr

@@ -99,6 +99,10 @@ spec:
                   in the same namespace. Its only address is that of the endpoint, unless maxPodAddresses is set.
                   Needs vpc: default.'
                 type: boolean
+              serveClusterIP:
+                description: 'Lets ordinary Pods and nodes also reach the Service''s TCP ports at its ClusterIP,
+                  and so by its usual name. Needs vpc: default.'
+                type: boolean
               maxPodAddresses:
                 description: 'Gives each backend Pod an address of its own from the endpointPool, up to this number,
                   and lists them in the ingress Service. A freed address counts for ten more minutes. Needs ingress.

@@ -137,6 +137,21 @@ spec:
                 maxItems: 8
                 type: array
                 x-kubernetes-list-type: set
+              routedCIDRs:
+                description: 'Only for Vpc default: IPv4 CIDRs that your network does not use, and that nodes route
+                  to juneau. Subnets inside them are unique in the cluster, and can have clusterPorts. The prefix
+                  is /8 to /28.'
+                items:
+                  maxLength: 18
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be an IPv4 CIDR without host bits, for example 10.80.0.0/24
+                    rule: isCIDR(self) && cidr(self).ip().family() == 4 && string(cidr(self).masked()) == self
+                  - message: needs a prefix of /8 to /28
+                    rule: '!isCIDR(self) || (cidr(self).prefixLength() >= 8 && cidr(self).prefixLength() <= 28)'
+                maxItems: 8
+                type: array
+                x-kubernetes-list-type: set
               virtualServices:
                 additionalProperties:
                   type: object

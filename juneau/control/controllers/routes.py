@@ -158,6 +158,8 @@ class RouteTableController(Controller[RouteTable]):
             yield _route(cidr, Via(type="service"))
         for cidr in sorted(vpc.spec.endpoint_pool.cidrs) if vpc.spec.endpoint_pool else ():
             yield _route(cidr, Via(type="vpcEndpoint"))
+        for cidr in sorted(vpc.spec.routed_cidrs):  # to BPF, each Pod in them is an endpoint
+            yield _route(cidr, Via(type="vpcEndpoint"))
 
     def _resolve(
         self, route: Route, table: RouteTable, vpc: Vpc, reachable: Callable[[str], _Destinations]

@@ -39,6 +39,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         caller_range=next(iter(vpc.status.caller_ranges), None),
         original_uid="" if storage_key == vpc.metadata.uid else storage_key,
         bandwidth=bandwidth_of(vpc),
+        routed_cidrs=spec.routed_cidrs,
     )
 
 

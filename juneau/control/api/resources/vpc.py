@@ -40,6 +40,9 @@ from juneau.model.egress_addresses import MAX_PER_VPC
 
 SUBNET_PREFIX: Final = range(16, 29)
 POOL_PREFIX: Final = range(16, 33)
+ROUTED_PREFIX: Final = range(8, 29)
+ROUTED: Final = "Routed"
+"""The type of a condition of each Subnet with `clusterPorts`. Nodes open them only while it is True."""
 ADDRESSES_AVAILABLE: Final = "AddressesAvailable"
 """The type of a condition of each Subnet, and of each Vpc with an endpoint pool. It is False when at least 80
 % of the addresses are in use.
@@ -124,6 +127,12 @@ class VpcSpec(StrictModel):
     ] = ()
     """IPv4 addresses that only the NATGateways of this Vpc may use as their egressAddress. Something else,
     such as keepalived or a cloud, must put each on one node."""
+    routed_cidrs: Annotated[
+        tuple[Annotated[Cidr, prefix_in(ROUTED_PREFIX)], ...],
+        Field(alias="routedCIDRs", max_length=8, json_schema_extra=LIST_WITHOUT_DUPLICATES),
+    ] = ()
+    """Only for Vpc default: IPv4 CIDRs that your network does not use, and that nodes route to juneau.
+    Subnets inside them are unique in the cluster, and can have clusterPorts."""
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
     """Settings of services in all Subnets of the Vpc, by the name of the service."""
     allowed_namespaces: LabelSelector | None = None
@@ -243,6 +252,12 @@ class SubnetSpec(StrictModel):
     allowed_namespaces: LabelSelector | None = None
     """The namespaces whose Pods may be in the Subnet, by their labels. The Vpc must allow them too. Default:
     all that it allows."""
+    cluster_ports: Annotated[
+        tuple[Annotated[int, Field(ge=1, le=65_535)], ...],
+        Field(max_length=16, json_schema_extra=LIST_WITHOUT_DUPLICATES),
+    ] = ()
+    """The TCP ports that all ordinary Pods and nodes reach at the address of each Pod of the Subnet. The
+    Subnet must be inside the routedCIDRs of Vpc default, and its Vpc must be a provider."""
 
 
 class ServiceAddressStatus(StrictModel):

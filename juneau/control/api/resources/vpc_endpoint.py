@@ -57,6 +57,9 @@ class VpcEndpointSpec(StrictModel):
     ingress: bool = False
     """Creates a backend for Ingresses: for the Service web, that is the Service web-juneau in the same
     namespace. Its only address is that of the endpoint, unless maxPodAddresses is set. Needs vpc: default."""
+    serve_cluster_ip: Annotated[bool, Field(alias="serveClusterIP")] = False
+    """Lets ordinary Pods and nodes also reach the Service's TCP ports at its ClusterIP, and so by its usual
+    name. Needs vpc: default."""
     max_pod_addresses: Annotated[int, Field(ge=0, le=MAX_POD_ADDRESSES)] = 0
     """Gives each backend Pod an address of its own from the endpointPool, up to this number, and lists them
     in the ingress Service. A freed address counts for ten more minutes. Needs ingress. Default: none."""
