@@ -21,17 +21,16 @@ from juneau.linux import netlink_dumps
 _PRIORITY: Final = 89
 """The priority of our rules, which puts them before those of other CNI plugins."""
 _MAIN: Final = 254
-_KERNEL: Final = 2
+KERNEL: Final = 2
 """The rtm_protocol of our rules (rtnetlink(7)): systemd-networkd removes rules with any other."""
 # From linux/rtnetlink.h and linux/fib_rules.h
 _GET_RULES: Final = 34
-_HEADER: Final = struct.Struct("=BB10x")  # family, length of the destination's prefix
+_HEADER: Final = struct.Struct("=BBB9x")  # family, prefix lengths of the destination and the source
 _FRA_DST = 1
 _FRA_SRC = 2
 _FRA_PRIORITY = 6
 _FRA_TABLE = 15
 _FRA_PROTOCOL = 21
-_OURS: Final = {_FRA_PRIORITY: _PRIORITY, _FRA_TABLE: _MAIN, _FRA_PROTOCOL: _KERNEL}
 
 
 def keep(cidrs: Collection[IPv4Network]) -> None:
@@ -44,16 +43,23 @@ def keep(cidrs: Collection[IPv4Network]) -> None:
         for verb, changed in (("add", wanted - found), ("del", found - wanted)):
             for cidr in changed:
                 to = {"dst": str(cidr.network_address), "dst_len": cidr.prefixlen}
-                ipr.rule(verb, priority=_PRIORITY, table=_MAIN, protocol=_KERNEL, **to)
+                ipr.rule(verb, priority=_PRIORITY, table=_MAIN, protocol=KERNEL, **to)
 
 
 def present() -> Iterator[IPv4Network]:
     """Yield the destinations that have a rule. Raises OSError."""
-    for entry in _all_rules():
-        found = entry.attributes()
-        numbers = {key: int.from_bytes(found.get(key, b""), sys.byteorder) for key in _OURS}
-        if numbers == _OURS and _FRA_DST in found:
+    for entry, found in _our_rules(_PRIORITY, _MAIN):
+        if _FRA_DST in found:
             yield IPv4Network((found[_FRA_DST], _HEADER.unpack(entry.header)[1]), strict=False)
+
+
+def sources(priority: int, table: int) -> Iterator[IPv4Network | None]:
+    """Yield the source of each of our rules for `table`, or None if it has none. Raises OSError."""
+    for entry, found in _our_rules(priority, table):
+        if _FRA_SRC in found:
+            yield IPv4Network((found[_FRA_SRC], _HEADER.unpack(entry.header)[2]), strict=False)
+        else:
+            yield None
 
 
 class Blackhole(NamedTuple):
@@ -78,7 +84,7 @@ class Blackhole(NamedTuple):
                 "add" if is_wanted else "del",
                 action="blackhole",
                 priority=_PRIORITY - 1,
-                protocol=_KERNEL,
+                protocol=KERNEL,
                 src=str(self.source.network_address),
                 src_len=self.source.prefixlen,
                 fwmark=self.mark,
@@ -86,5 +92,14 @@ class Blackhole(NamedTuple):
             )
 
 
+def _our_rules(priority: int, table: int) -> Iterator[tuple[netlink_dumps.Message, dict[int, bytes]]]:
+    """Yield each rule with its attributes."""
+    ours = {_FRA_PRIORITY: priority, _FRA_TABLE: table, _FRA_PROTOCOL: KERNEL}
+    for entry in _all_rules():
+        found = entry.attributes()
+        if {key: int.from_bytes(found.get(key, b""), sys.byteorder) for key in ours} == ours:
+            yield entry, found
+
+
 def _all_rules() -> Iterator[netlink_dumps.Message]:
-    return netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_RULES, _HEADER.pack(socket.AF_INET, 0), {})
+    return netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_RULES, _HEADER.pack(socket.AF_INET, 0, 0), {})

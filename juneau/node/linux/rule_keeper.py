@@ -39,6 +39,7 @@ class Check(StrEnum):
     FIREWALL = "firewall"
     NODE_PORTS = "node ports"
     EGRESS_ADDRESSES = "egress addresses"
+    ROUTED_CIDRS = "routed cidrs"
 
 
 class KeptRules(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum, auto
+from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from juneau.control.api.resources import Key
@@ -66,9 +67,26 @@ class TracedPacket:
         if self.pod_address and predicted.cluster_ip == probe.dst:
             self.service = view.services.get(self.pod_address[0].service)
 
+        self.is_to_routed_cidr = is_routed(view, pod, probe.dst)
+        self.routed_subnet = None
+        """The Subnet that has the destination, if that is in the `routedCIDRs` of the sender's Vpc."""
+        self.routed_pod = None
+        """The Pod that has the destination there."""
+        if self.is_to_routed_cidr:
+            self.routed_subnet = next(
+                (each for each in view.subnets.values() if probe.dst in each.cidr), None
+            )
+        if self.routed_subnet:
+            self.routed_pod = view.pods_by_vpc_ip.get((self.routed_subnet.vpc, probe.dst))
+
     @property
     def ends_at_snat_address(self) -> bool:
         """Whether this node sends the packet to the SNAT address of another, which accepts only replies."""
         if self.far is None or self.predicted.counter.is_drop:
             return False
         return self.probe.dst in self.view.sources_elsewhere.get(self.far.vpc, ())
+
+
+def is_routed(view: ClusterView, sender: Pod, address: IPv4Address) -> bool:
+    """Return whether the sender is in the cluster network, and `address` in its `routedCIDRs`."""
+    return sender.vpc == DEFAULT_VPC and any(address in cidr for cidr in view.vpcs[DEFAULT_VPC].routed_cidrs)
