@@ -52,6 +52,7 @@ class AddressOwner(Enum):
     PODS = "in the cluster's Pod range"
     SERVICES = "in the cluster's Service range"
     POOL = f"in the endpoint pool of Vpc {DEFAULT_VPC}"
+    ROUTED = f"in the routedCIDRs of Vpc {DEFAULT_VPC}"
 
 
 class UnlistedPrivate(Enum):
@@ -74,8 +75,8 @@ def is_known(view: ClusterView) -> bool:
 
 def ranges(view: ClusterView) -> Iterator[BlockedCidr]:
     """Yield the CIDRs that are blocked whatever the settings say: `SPECIAL`, the API server's addresses, the
-    Pod and Service ranges, egress addresses, and the endpoint pool of Vpc `default`. They may overlap. The
-    addresses of nodes are always blocked too, but are not yielded.
+    Pod and Service ranges, egress addresses, and the endpoint pool and routed CIDRs of Vpc `default`. They
+    may overlap. The addresses of nodes are always blocked too, but are not yielded.
     """
     yield from _before_nodes(view)
     yield from _ranges(view)
@@ -167,7 +168,8 @@ def _ranges(view: ClusterView) -> Iterator[BlockedCidr]:
             BlockedCidr(route.dst, AddressOwner.SERVICES) for route in table.routes if route.via == "service"
         )
     vpc = view.vpcs.get(DEFAULT_VPC)
-    if vpc:  # every node routes it, and it forwards to other tenants
+    if vpc:  # every node routes them, and they lead to other tenants
         yield from (BlockedCidr(cidr, AddressOwner.POOL) for cidr in vpc.endpoint_pool)
+        yield from (BlockedCidr(cidr, AddressOwner.ROUTED) for cidr in vpc.routed_cidrs)
     for address in egress_addresses.listed(view):  # a node has it, and it is the end of a tunnel
         yield BlockedCidr(IPv4Network(address), AddressOwner.NODE)

@@ -15,6 +15,7 @@ from juneau.control.api import generated_names
 from juneau.control.api.admission import (
     cidr_overlaps,
     cluster_cidrs,
+    routed_subnets,
     virtual_service_settings,
     vpcs_subnets_route_tables,
 )
@@ -48,6 +49,7 @@ from juneau.control.api.resources import (
     Subnet,
     Vpc,
 )
+from juneau.control.api.resources.vpc import ROUTED
 from juneau.control.controllers.base import (
     Controller,
     claimed_id,
@@ -89,11 +91,17 @@ class SubnetController(Controller[Subnet]):
             yield from self._with_service_at(changed)
         if isinstance(changed, Vpc):
             yield from self.objects.referring(Subnet, changed)
+            yield from self._with_cluster_ports(*changed.spec.routed_cidrs)
         if isinstance(changed, Subnet):
             yield from self._overlapping(changed)
+            if any(map(changed.spec.cidr.overlaps, routed_subnets.routed_cidrs(self.objects))):
+                yield from self._with_cluster_ports(changed.spec.cidr)
         if isinstance(changed, RouteTable):
             users = self.objects.referring(Subnet, changed)
             yield from (subnet for subnet in users if not subnet.status.is_true("Ready"))
+
+    def _with_cluster_ports(self, *cidrs: IPv4Network) -> Iterator[Subnet]:
+        return (each for each in routed_subnets.subnets_in(self.objects, *cidrs) if each.spec.cluster_ports)
 
     def _with_service_at(self, lease: AllocationLease) -> Iterator[Subnet]:
         """Yield the Subnet of a lease, if the lease has an address that is reserved there for a service."""
@@ -135,7 +143,29 @@ class SubnetController(Controller[Subnet]):
         if subnet.spec.vpc == DEFAULT_VPC:
             fields["pod_cidrs"] = self._pod_cidrs.blocked_cidrs(subnet)
             states.append(self._pod_cidrs.state(subnet))
+        if subnet.spec.cluster_ports:
+            states.append(self._routed_condition(subnet))
+        elif subnet.status.condition(ROUTED):  # `report` keeps a condition that it is not given
+            fields["conditions"] = tuple(each for each in subnet.status.conditions if each.type != ROUTED)
         await self.report(subnet, *states, **fields)
+
+    def _routed_condition(self, subnet: Subnet) -> Condition:
+        def can_have_pods(found: OwnedCidr) -> bool:
+            other = self.objects.get(Subnet, found.owner.name)
+            return other is not None and bool(other.status.vni)
+
+        # Two Subnets with Pods can overlap if the range was added while one of them was created. Then both
+        # stay closed, because a client that means a Pod of one would reach a Pod of the other.
+        objects = self.objects
+        problems = {
+            "OutsideRoutedCIDRs": routed_subnets.outside_ranges(subnet, routed_subnets.routed_cidrs(objects)),
+            "Overlapping": routed_subnets.overlaps(objects, subnet, can_have_pods),
+            "NoProvider": routed_subnets.without_provider(objects.get(Vpc, subnet.spec.vpc)),
+        }
+        for reason, refusals in problems.items():
+            for refusal in refusals:
+                return condition(ROUTED, False, reason, refusal.message)
+        return condition(ROUTED, True, "Routed")
 
     async def _pool(self, subnet: Subnet) -> AllocationPool | None:
         cidr = subnet.spec.cidr
@@ -257,6 +287,7 @@ class SubnetController(Controller[Subnet]):
             or self.refusal(
                 subnet, "Overlapping", cluster_cidrs.of_subnet(objects, subnet, self.installation)
             )
+            or self.refusal(subnet, "Overlapping", routed_subnets.overlaps(objects, subnet, came_first))
             or self.refusal(
                 subnet,
                 "InvalidSettings",

@@ -62,13 +62,19 @@ def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iter
         yield refusal._replace(hint=f"{_ANOTHER}, or have the operator set tenancy.allowSubnetOverlap")
 
 
-def _others(objects: Objects, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
+def with_reserved(what: str, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
+    """Like `with_hosts`, for the Service CIDRs and for link-local and metadata ranges."""
     services = installation.service_cidr_at(cidr)
     if services:
-        yield Refusal(f"spec.cidr {cidr} overlaps the Service CIDR {services}, {_CONSEQUENCE}")
+        yield Refusal(f"{what} {cidr} overlaps the Service CIDR {services}, {_CONSEQUENCE}", _ANOTHER)
     special = next(filter(cidr.overlaps, METADATA), None)
     if special:
-        yield Refusal(f"spec.cidr {cidr} overlaps the link-local or metadata range {special}, {_CONSEQUENCE}")
+        cause = f"{what} {cidr} overlaps the link-local or metadata range {special}, {_CONSEQUENCE}"
+        yield Refusal(cause, _ANOTHER)
+
+
+def _others(objects: Objects, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
+    yield from with_reserved("spec.cidr", cidr, installation)
     for found in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
         if found.is_pool:
             pool = f"the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}"

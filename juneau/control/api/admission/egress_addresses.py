@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 from typing import Final
 
+from juneau.control.api.admission import routed_subnets
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
@@ -62,6 +63,7 @@ def _conflicts(
         "reserved for a special use, such as loopback or multicast": egress_destinations.SPECIAL,
         AddressOwner.PODS.value: installation.pod_cidrs,
         AddressOwner.SERVICES.value: installation.service_cidrs,
+        AddressOwner.ROUTED.value: routed_subnets.routed_cidrs(objects),
     }
     for description, cidrs in reserved.items():
         if any(address in cidr for cidr in cidrs):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from juneau.control.api.admission import cidr_overlaps, node_port_and_ingress, private_dns
+from juneau.control.api.admission import cidr_overlaps, node_port_and_ingress, private_dns, routed_subnets
 from juneau.control.api.admission.refusal_and_common_rules import Refusal, existing
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
@@ -34,6 +34,7 @@ def endpoint(
         yield from _endpoint_address(objects, new)
     yield from private_dns.endpoint(objects, new, old, installation)
     yield from node_port_and_ingress.of_endpoint(new, old)
+    yield from routed_subnets.of_endpoint(new)
 
 
 def _endpoint_address(objects: Objects, new: VpcEndpoint) -> Iterator[Refusal]:

@@ -15,6 +15,7 @@ from juneau.control.api.admission import (
     link_local_pools,
     nat_gateways,
     node_port_and_ingress,
+    routed_subnets,
     tenancy,
     virtual_service_settings,
     vpc_api_server_address,
@@ -72,6 +73,7 @@ def vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation)
             yield from _endpoints(objects, new, cidrs)
     if new.name == DEFAULT_VPC and new.spec.flow_log not in (None, "None"):
         yield Refusal("spec.flowLog: juneau does not see the traffic of the cluster network", "leave it out")
+    yield from routed_subnets.of_vpc(objects, new, old, installation)
     yield from bandwidth.refusals(new, old)
     yield from vpc_api_server_address.of_vpc(objects, new, old, installation)
     yield from node_port_and_ingress.of_vpc(new)
@@ -138,6 +140,7 @@ def subnet(
         yield Refusal("spec.routeTable: Subnet default always uses the main table", "leave it out")
     else:
         yield from foreign_table(objects, new)
+    yield from routed_subnets.of_subnet(objects, new, old)
     if new.spec.network_acl:
         yield Refusal("spec.networkACL: network ACLs are not supported", "use a ClusterNetworkPolicy")
     yield from tenancy.selector(new)

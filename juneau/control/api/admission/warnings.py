@@ -17,6 +17,7 @@ from juneau.control.api.admission import (
     nat_gateways,
     netpol_snat_warnings,
     node_port_and_ingress,
+    routed_subnets,
     unserved_service_reasons,
     vpc_storage_keys,
 )
@@ -66,6 +67,7 @@ def find(
         yield from caller_addresses.vpc_warnings(objects, made, old)
     if isinstance(given, Vpc) and isinstance(old, Vpc):
         yield from vpc_storage_keys.warnings(given, old)
+    yield from routed_subnets.warnings(objects, made, old)
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)

@@ -44,12 +44,18 @@ class CidrIndex:
         self._places: dict[Key, _SortedCidrs] = {}
         self._tables: dict[str, frozenset[Key]] = {}
         """The TransitGatewayRouteTables that each Vpc uses, by the name of the Vpc."""
+        self._of_all_vpcs: _SortedCidrs | None = None
+        """It is built at its first use, because only a cluster with `routedCIDRs` needs it."""
 
     def add(self, found: OwnedCidr) -> None:
+        if self._of_all_vpcs is not None:
+            self._of_all_vpcs.add(_entry(found), found)
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
             self._add(place, _entry(found), found)
 
     def remove(self, found: OwnedCidr) -> None:
+        if self._of_all_vpcs is not None:
+            self._of_all_vpcs.remove(_entry(found))
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
             self._remove(place, _entry(found))
 
@@ -73,6 +79,14 @@ class CidrIndex:
 
     def overlapping(self, place: Key, cidr: IPv4Network) -> Iterator[OwnedCidr]:
         return self._places[place].overlapping(cidr) if place in self._places else iter(())
+
+    def overlapping_in_any_vpc(self, cidr: IPv4Network) -> Iterator[OwnedCidr]:
+        if self._of_all_vpcs is None:
+            self._of_all_vpcs = _SortedCidrs()
+            for place in self._places.values():
+                for entry, found in place.ranges.items():
+                    self._of_all_vpcs.add(entry, found)
+        return self._of_all_vpcs.overlapping(cidr)
 
     def _add(self, place: Key, entry: _Entry, found: OwnedCidr) -> None:
         if place not in self._places:

@@ -1,0 +1,185 @@
+"""Admission rules for `routedCIDRs`, `clusterPorts` and `serveClusterIP`. See decision 0113.
+
+The cluster network knows only a Pod's address, so inside `routedCIDRs` an address must mean one Pod. That
+also holds for Subnets without `clusterPorts`: a tenant could otherwise pin the address of another's Pod, and
+a shared operator would then act on that Pod.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from ipaddress import IPv4Network
+from itertools import islice
+from typing import Final
+
+from juneau.control.api.admission import cidr_overlaps, cluster_cidrs
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.cluster_settings import Installation
+from juneau.control.api.graph.cidr_index import OwnedCidr
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import Key, Resource, Service, Subnet, Vpc, VpcEndpoint
+from juneau.control.api.resources.vpc import ROUTED_PREFIX
+from juneau.model import policy
+from juneau.model.cluster import DEFAULT_VPC
+
+_DEFAULT: Final = Key("Vpc", DEFAULT_VPC)
+_FIELD: Final = "spec.routedCIDRs"
+_ANOTHER: Final = "choose another range"
+RANGES: Final = f"the routedCIDRs of {_DEFAULT}"
+
+
+def routed_cidrs(objects: Objects) -> tuple[IPv4Network, ...]:
+    vpc = objects.get(Vpc, DEFAULT_VPC)
+    return vpc.spec.routed_cidrs if vpc else ()
+
+
+def subnets_in(objects: Objects, *cidrs: IPv4Network) -> Iterator[Subnet]:
+    """Yield the Subnets of all Vpcs that overlap these CIDRs."""
+    for cidr in cidrs:
+        for found in objects.ranges.overlapping_in_any_vpc(cidr):
+            subnet = objects.at(found.owner)
+            if isinstance(subnet, Subnet):
+                yield subnet
+
+
+# Refusals
+
+
+def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+    cidrs = new.spec.routed_cidrs
+    if cidrs and new.name != DEFAULT_VPC:
+        yield Refusal(f"{_FIELD}: only {_DEFAULT}, the cluster network, has them", "set them there")
+        return
+
+    pool = new.spec.endpoint_pool.cidrs if new.spec.endpoint_pool else ()
+    for position, cidr in enumerate(cidrs):
+        for other in filter(cidr.overlaps, cidrs[:position]):
+            yield Refusal(f"{_FIELD} {cidr} overlaps {other} of the same list", "remove one of the two")
+        for other in filter(cidr.overlaps, pool):
+            yield Refusal(f"{_FIELD} {cidr} overlaps the endpoint pool {other}", _ANOTHER)
+
+        # A conflict that has arisen since must not block other changes of the Vpc.
+        if old is None or cidr not in old.spec.routed_cidrs:
+            yield from islice(_of_new_range(objects, cidr, installation), 1)
+
+
+def _of_new_range(objects: Objects, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
+    if cidr.prefixlen not in ROUTED_PREFIX:
+        yield Refusal(f"{_FIELD} {cidr}: prefix /{cidr.prefixlen}, allowed /8 to /28", "choose a /16")
+    yield from cidr_overlaps.unicast(_FIELD, cidr)
+    yield from cluster_cidrs.with_hosts(objects, _FIELD, cidr, installation)
+    yield from cluster_cidrs.with_reserved(_FIELD, cidr, installation)
+
+    for vpc in objects.all(Vpc):
+        for address in vpc.spec.egress_addresses:
+            if address in cidr:
+                yield Refusal(
+                    f"{_FIELD} {cidr} has the egress address {address} of {vpc}", _ANOTHER, (vpc.key,)
+                )
+
+    for subnet in subnets_in(objects, cidr):
+        for refusal in _conflicts(objects, subnet, cidr):
+            yield refusal._replace(cause=f"{_FIELD}: {refusal.cause}", because=(subnet.key, *refusal.because))
+
+
+def of_subnet(objects: Objects, new: Subnet, old: Subnet | None) -> Iterator[Refusal]:
+    ports = new.spec.cluster_ports
+    if ports and new.spec.vpc == DEFAULT_VPC:
+        yield Refusal("spec.clusterPorts: this Subnet is the cluster network itself", "leave it out")
+    if len(set(ports)) < len(ports):
+        yield Refusal("spec.clusterPorts has a port twice", "remove one of the two")
+    if old is None:
+        yield from overlaps(objects, new)
+
+
+def overlaps(
+    objects: Objects, subnet: Subnet, counts: Callable[[OwnedCidr], bool] | None = None
+) -> Iterator[Refusal]:
+    """Refuse a Subnet that shares routed addresses with a Subnet of another Vpc, or is only partly routed.
+
+    If `counts` is given, only the other Subnets for which it returns True are considered.
+    """
+    for routed in filter(subnet.spec.cidr.overlaps, routed_cidrs(objects)):
+        for refusal in islice(_conflicts(objects, subnet, routed, counts), 1):
+            yield refusal._replace(because=(_DEFAULT, *refusal.because))
+
+
+def _conflicts(
+    objects: Objects, subnet: Subnet, routed: IPv4Network, counts: Callable[[OwnedCidr], bool] | None = None
+) -> Iterator[Refusal]:
+    cidr = subnet.spec.cidr
+    if not cidr.subnet_of(routed):
+        yield Refusal(f"{subnet} {cidr} is only partly inside the routed range {routed}", _ANOTHER)
+
+    # Other rules keep the Subnets of one Vpc apart.
+    for other in filter(counts, objects.ranges.overlapping_in_any_vpc(cidr)):
+        if not other.is_pool and other.vpc != subnet.spec.vpc:
+            cause = (
+                f"{subnet} {cidr} overlaps {other}, but Subnets in the routed range {routed} must be unique"
+            )
+            yield Refusal(cause, _ANOTHER, (other.owner,))
+
+
+def of_endpoint(new: VpcEndpoint) -> Iterator[Refusal]:
+    if new.spec.serve_cluster_ip and new.spec.vpc != DEFAULT_VPC:
+        cause = f"spec.serveClusterIP needs vpc: {DEFAULT_VPC}, the cluster network"
+        yield Refusal(cause, "Pods of other Vpcs reach the ClusterIP of a shared Service")
+
+
+# Fields without effect
+
+
+def outside_ranges(subnet: Subnet, routed: tuple[IPv4Network, ...]) -> Iterator[Refusal]:
+    if not any(map(subnet.spec.cidr.subnet_of, routed)):
+        hint = "add a range there that contains it, if no other Subnet and no machine has these addresses"
+        yield Refusal(f"{subnet.spec.cidr} is outside {RANGES}", hint, (_DEFAULT,))
+
+
+def without_provider(vpc: Vpc | None) -> Iterator[Refusal]:
+    if vpc is not None and not vpc.spec.nat_source_subnet:
+        cause = f"{vpc} is no provider, so nodes have no SNAT address in it"
+        yield Refusal(cause, policy.provider_advice(vpc.name), (vpc.key,))
+
+
+def unserved_cluster_ip(endpoint: VpcEndpoint, service: Service | None) -> Iterator[Refusal]:
+    """Yield why `serveClusterIP` has no effect. The endpoint's conditions report a missing Service."""
+    if not endpoint.spec.serve_cluster_ip or service is None:
+        return
+
+    start = f"spec.serveClusterIP has no effect, because {service}"
+    if service.vpc == DEFAULT_VPC:
+        yield Refusal(f"{start} is in the cluster network", "leave it out")
+    elif not service.has_cluster_ip:
+        yield Refusal(f"{start} has no ClusterIP", "list its ports in spec.clusterPorts of its Pods' Subnet")
+    elif all(port.protocol != "TCP" for port in service.spec.ports):
+        yield Refusal(f"{start} has no TCP port", "send UDP to the endpoint's address")
+
+
+def warnings(objects: Objects, new: Resource, old: Resource | None) -> Iterator[Refusal]:
+    if isinstance(new, Subnet) and new.spec.cluster_ports:
+        yield from _closed(new, outside_ranges(new, routed_cidrs(objects)))
+        yield from _closed(new, without_provider(objects.get(Vpc, new.spec.vpc)))
+    elif isinstance(new, Vpc) and isinstance(old, Vpc):
+        yield from _closed_by_update(objects, new, old)
+    elif isinstance(new, VpcEndpoint) and new.spec.serve_cluster_ip:
+        service = objects.get(Service, new.spec.service.name, new.spec.service.namespace)
+        yield from unserved_cluster_ip(new, service)
+        if service and {"TCP", "UDP"} <= {port.protocol for port in service.spec.ports}:
+            cause = f"spec.serveClusterIP serves only the TCP ports of {service}"
+            yield Refusal(cause, "send UDP to the endpoint's address")
+
+
+def _closed_by_update(objects: Objects, new: Vpc, old: Vpc) -> Iterator[Refusal]:
+    removed = (cidr for cidr in old.spec.routed_cidrs if cidr not in new.spec.routed_cidrs)
+    for subnet in subnets_in(objects, *removed):
+        yield from _closed(subnet, outside_ranges(subnet, new.spec.routed_cidrs))
+
+    if old.spec.nat_source_subnet and not new.spec.nat_source_subnet:
+        for subnet in objects.referring(Subnet, new):
+            yield from _closed(subnet, without_provider(new))
+
+
+def _closed(subnet: Subnet, reasons: Iterator[Refusal]) -> Iterator[Refusal]:
+    if subnet.spec.cluster_ports:
+        for reason in reasons:
+            yield reason._replace(cause=f"the clusterPorts of {subnet} are closed: {reason.cause}")
