@@ -16,6 +16,7 @@ from juneau.model.cluster import (
     DEFAULT_VPC,
     ClusterView,
     EndpointSlice,
+    Pod,
     Route,
     Service,
     Vpc,
@@ -208,8 +209,8 @@ def _refusal(packet: TracedPacket) -> Cause:
     return WRONG_MAPS if ready_backends(packet) else no_backend(packet.view, service, ports[at])
 
 
-def missing_source(view: ClusterView, service: Service) -> Cause:
-    owner = view.vpcs.get(service.vpc)
+def missing_source(view: ClusterView, target: Service | Pod) -> Cause:
+    owner = view.vpcs.get(target.vpc)
     if owner is None or owner.name in view.nat_source_by_vpc:
         return WRONG_MAPS
     text = f"this node has no address in Vpc {owner.name} for SNAT to its Services"

@@ -4,6 +4,8 @@ The kernel replaces the destination by an address that stands for the node port,
 `juneau0`. The client's address stays, so session affinity works. The rules are the same for any number of
 Services, which are elements of their maps. See decision 0034.
 
+The table also DNATs the ClusterIPs of VpcEndpoints with `serveClusterIP`, for ordinary Pods and the node.
+
 Everything here blocks and works in the current network namespace: that of the node.
 """
 
@@ -11,12 +13,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 from typing import Final, TypeAlias
 
 from juneau.model.ids import Protocol
 from juneau.node.linux import conntrack, nft_elements, nftables
 from juneau.node.linux.nft_elements import Element
+from juneau.node.linux.routed_cidr_routes import LAST_NODE_UID
 from juneau.packetplane.bpf import abi
 
 TABLE: Final = nftables.Table("ip", "juneau_in")
@@ -42,6 +45,7 @@ _EPHEMERAL_PORT: Final = (32_768).to_bytes(2)
 _ADDRESSES = "addresses"
 _NODE_PORTS = "node_ports"
 _BALANCERS = "balancers"
+_CLUSTER_IPS = "cluster_ips"
 _PORT: Final = struct.Struct("!B3xH2x")
 _TARGET: Final = struct.Struct("!IH2x")
 _RESTRICTED = RESTRICTED.packed
@@ -54,6 +58,7 @@ _DECLARATIONS: Final = nftables.Rules(
         f"set {_ADDRESSES}": "typeof ip daddr",
         f"map {_NODE_PORTS}": "typeof ip protocol . tcp dport : ip daddr . tcp dport",
         f"map {_BALANCERS}": "typeof ip daddr . ip protocol . tcp dport : ip daddr . tcp dport",
+        f"map {_CLUSTER_IPS}": "typeof ip daddr . ip protocol . tcp dport : ip daddr . tcp dport",
     },
 )
 _LINES: Final = tuple(
@@ -76,6 +81,21 @@ elements: they replace the rules of an earlier juneau version, which had one for
 """
 
 
+def rules_with_cluster_ips(pod_cidrs: Collection[IPv4Network]) -> nftables.Rules:
+    """Return RULES and, unless `pod_cidrs` is empty, the rules for ClusterIPs.
+
+    They share their chains, so that a daemon of an earlier release removes them when it writes its own.
+    """
+    if not pod_cidrs:
+        return RULES
+
+    pods = ", ".join(map(str, collapse_addresses(pod_cidrs)))
+    clients = {"prerouting": f"ip saddr {{ {pods} }}", "output": f"meta skuid <= {LAST_NODE_UID}"}
+    dnat = f"meta l4proto tcp dnat ip to ip daddr . ip protocol . th dport map @{_CLUSTER_IPS}"
+    chains = [chain._replace(rules=[*chain.rules, f"{clients[chain.name]} {dnat}"]) for chain in RULES.chains]
+    return nftables.Rules(TABLE, chains)
+
+
 def node_address(address: IPv4Address) -> tuple[Element, bytes]:
     return Element(_ADDRESSES, address.packed), b""
 
@@ -95,10 +115,16 @@ def balancer(address: IPv4Address, port: Port, number: int, *, is_restricted: bo
     return Element(_BALANCERS, address.packed + _PORT.pack(*port)), target
 
 
+def cluster_ip(address: IPv4Address, port: int, endpoint: IPv4Address) -> tuple[Element, bytes]:
+    """Return the element and value that DNAT a TCP port of a ClusterIP to the address of a VpcEndpoint."""
+    key = address.packed + _PORT.pack(Protocol.TCP, port)
+    return Element(_CLUSTER_IPS, key), _TARGET.pack(int(endpoint), port)
+
+
 def declare() -> dict[Element, bytes]:
     """Create the sets and maps that are missing, and return all elements. Raises PlaneError or OSError."""
     _DECLARATIONS.write()
-    names = _ADDRESSES, _NODE_PORTS, _BALANCERS
+    names = _ADDRESSES, _NODE_PORTS, _BALANCERS, _CLUSTER_IPS
     return {element: value for name in names for element, value in nft_elements.read(TABLE, name).items()}
 
 
@@ -112,7 +138,7 @@ def port_to_flush(element: Element) -> Port | None:
     """Return the protocol and port whose conntrack entries become stale when this nftables element changes.
     For a node's address, that is ALL_UDP.
 
-    Return None for a TCP node port, because the packet plane itself ends those connections.
+    Return None for a TCP node port or a ClusterIP, because the packet plane itself ends those connections.
     """
     if element.set == _ADDRESSES:
         return ALL_UDP

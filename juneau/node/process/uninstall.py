@@ -10,7 +10,14 @@ from pathlib import Path
 from juneau.node.cni import install
 from juneau.node.cni.container_records import IFNAME_PREFIX
 from juneau.node.cni.settings import CniSettings
-from juneau.node.linux import egress_address_rules, host_link, node_port_rules, probe_routes, veth
+from juneau.node.linux import (
+    egress_address_rules,
+    host_link,
+    node_port_rules,
+    probe_routes,
+    routed_cidr_routes,
+    veth,
+)
 from juneau.node.observe.client import NodeError
 from juneau.node.process import node_lock
 from juneau.node.workers.daemon import kernel_leftover_cleanup as workers
@@ -40,6 +47,7 @@ def remove(plane: PlaneSettings, cni: CniSettings | None, control: Path) -> list
     removed += [f"interface {name}" for name in veth.remove(ifnames)]
     host_link.remove(host_link.ifname(plane.tap_name))
     probe_routes.remove()
+    routed_cidr_routes.keep((), ())
     egress_address_rules.remove()
     node_port_rules.TABLE.remove()
     removed += cleanup(plane)

@@ -42,6 +42,8 @@ WRONG_MAPS: Final = Cause(
 )
 BY_SERVICE: Final = "put the target behind a Service, and create a VpcEndpoint for it"
 """The advice for connecting two Vpcs that works whatever addresses they have."""
+BY_ROUTED_SUBNET: Final = "run it in a Subnet with clusterPorts, inside the routedCIDRs of Vpc default"
+"""The advice for a client of the cluster network that must dial a Pod's own address."""
 
 
 def unknown(key: Key) -> Cause:

@@ -19,6 +19,9 @@ class Receivers(NamedTuple):
 def receivers_of(packet: TracedPacket) -> Receivers:
     service, backends = node_port_backends(packet) or (packet.service, ready_backends(packet))
     if service is None:
-        return Receivers(None, [(packet.receiver, packet.probe.port)] if packet.receiver else [])
+        receiver = packet.receiver
+        if packet.routed_pod and not packet.predicted.is_refused:
+            receiver = packet.routed_pod
+        return Receivers(None, [(receiver, packet.probe.port)] if receiver else [])
     found = ((packet.view.pods_by_vpc_ip.get((service.vpc, each.ip)), each.port) for each in backends)
     return Receivers(service, [(pod, port) for pod, port in found if pod])

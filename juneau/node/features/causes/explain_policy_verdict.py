@@ -114,9 +114,9 @@ def _how_to_allow(
     if direction is Direction.INGRESS and caller_range and call.address in caller_range:
         rule = ingress_rule(caller_range, [{"port": call.port, "protocol": Protocol(call.protocol).name}])
         return f"add the ingress rule {rule}: that is the caller range of Vpc {packet.pod.vpc}"
-    service = receivers_of(packet).service
+    target = receivers_of(packet).service or packet.routed_pod
     is_snat = direction is Direction.INGRESS and call.address == _snat_address(packet)
-    subnet = packet.view.subnet_at(service.vpc, call.address) if is_snat and service else None
+    subnet = packet.view.subnet_at(target.vpc, call.address) if is_snat and target else None
     if subnet:
         rule = ingress_rule(subnet.cidr, [{"port": call.port, "protocol": Protocol(call.protocol).name}])
         why = "the client is SNATed into natSourceSubnet, and matches no selector"
@@ -181,13 +181,13 @@ def _rules(rule_sets: RuleSets, table: RuleTable, pod: PolicyPod | None) -> PodR
 
 
 def _snat_address(packet: TracedPacket) -> IPv4Address | None:
-    """Return this node's SNAT address in the Vpc of the target Service. Return None if the target is no
-    Service, the sender is in that Vpc, or the node has no such address.
+    """Return this node's SNAT address in the Vpc of the target Service or routed Pod. Return None if the
+    target is neither, the sender is in that Vpc, or the node has no such address.
     """
-    service = receivers_of(packet).service
-    if service is None or service.vpc == packet.pod.vpc:
+    target = receivers_of(packet).service or packet.routed_pod
+    if target is None or target.vpc == packet.pod.vpc:
         return None
-    nat = packet.view.nat_source_by_vpc.get(service.vpc)
+    nat = packet.view.nat_source_by_vpc.get(target.vpc)
     return nat.address if nat else None
 
 
