@@ -1,4 +1,4 @@
-"""Finds webhooks and aggregated APIs whose Service is in a Vpc, where the API server cannot reach it.
+"""Finds webhooks and aggregated APIs whose Service is in a Vpc, where the API server may not reach it.
 
 Admission cannot warn of them, because Kubernetes sends webhook configurations to no webhook.
 """
@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from juneau.cli.kubectl import routed_subnet_report
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
-from juneau.cli.kubectl.findings_report import Finding
-from juneau.control.api.resources import ANNOTATION, Key, Service
+from juneau.cli.kubectl.findings_report import Fact, Finding
+from juneau.control.api.resources import ANNOTATION, Key, Service, Subnet, VpcEndpoint
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 _KINDS: Final = (
@@ -20,37 +21,81 @@ _KINDS: Final = (
     "apiservices.apiregistration.k8s.io",
     "customresourcedefinitions.apiextensions.k8s.io",
 )
+_BY_CLUSTER_IP: Final = f"create a VpcEndpoint for it in Vpc {DEFAULT_VPC}, with serveClusterIP: true"
+_BY_POD_IP: Final = "list its targetPort in the clusterPorts of a routed Subnet"
 _ADVICE: Final = (
-    f"run it in the cluster network: annotate its Pods with {ANNOTATION}subnet={DEFAULT_SUBNET} and its "
-    f"Service with {ANNOTATION}vpc={DEFAULT_VPC}, or move both to a namespace without a Subnet"
+    f"{_BY_CLUSTER_IP}; if the API server has --enable-aggregator-routing, {_BY_POD_IP};"
+    " if it has no tunnel to a node with juneau and runs on none,"
+    f" move the Service and its Pods to the cluster network: to a namespace without a Subnet, or with the"
+    f" annotations {ANNOTATION}vpc={DEFAULT_VPC} and {ANNOTATION}subnet={DEFAULT_SUBNET}"
 )
 
 
+class _Call(NamedTuple):
+    caller: str
+    """The kind and name of a webhook configuration, APIService or CRD."""
+    service: Service
+    by_cluster_ip: bool
+    by_pod_ip: bool
+
+
 def check(cluster: Cluster, services: Sequence[Service]) -> Iterator[Finding]:
-    """Yield a finding for each webhook or aggregated API whose backend is one of `services` and is in a Vpc
-    other than `default`.
+    """Yield a finding for each webhook or aggregated API whose backend is one of `services`, and is in a Vpc
+    in which the cluster network does not reach it.
+    """
+    for caller, service, by_cluster_ip, by_pod_ip in _calls(cluster, services):
+        if not by_cluster_ip and not by_pod_ip:
+            cause = f"the API server cannot call {caller}, because {service} is in Vpc {service.vpc}"
+            yield Finding(cause, _ADVICE)
+
+
+def notes(cluster: Cluster, services: Sequence[Service]) -> Iterator[Fact]:
+    """Yield a note for each that is open, because we cannot see from where and how the API server dials."""
+    has_open_paths = any(each.spec.cluster_ports for each in cluster.objects.all(Subnet)) or any(
+        each.spec.serve_cluster_ip for each in cluster.objects.all(VpcEndpoint)
+    )
+    if not has_open_paths:
+        return  # to list the CRDs takes long
+
+    for caller, service, by_cluster_ip, by_pod_ip in _calls(cluster, services):
+        start = f"the API server reaches {service} for {caller} only through a node with juneau"
+        if by_cluster_ip and by_pod_ip:
+            yield "note", start
+        elif by_cluster_ip:
+            yield "note", f"{start}, and only without --enable-aggregator-routing; otherwise {_BY_POD_IP}"
+        elif by_pod_ip:
+            yield "note", f"{start}, and only with --enable-aggregator-routing; otherwise {_BY_CLUSTER_IP}"
+
+
+def _calls(cluster: Cluster, services: Sequence[Service]) -> Iterator[_Call]:
+    """Yield the API server's calls to those of `services` that are in a Vpc other than `default`.
 
     ExternalName Services are skipped, and so are kinds that the user may not list.
     """
-    hidden = {
+    in_vpcs = {
         each.key: each for each in services if each.vpc != DEFAULT_VPC and each.spec.type != "ExternalName"
     }
-    if not hidden:
+    if not in_vpcs:
         return
     for kind in _KINDS:
         with suppress(Forbidden):
             for item in cluster.items(kind):
-                for service in filter(None, map(hidden.get, _called(item))):
-                    caller = f"{item['kind']} {item['metadata']['name']}"
-                    cause = f"the API server cannot call {caller}, because {service} is in Vpc {service.vpc}"
-                    yield Finding(cause, _ADVICE)
+                for key, port in dict.fromkeys(_called(item)):
+                    service = in_vpcs.get(key)
+                    if service:
+                        yield _Call(
+                            f"{item['kind']} {item['metadata']['name']}",
+                            service,
+                            by_cluster_ip=routed_subnet_report.serves_cluster_ip(cluster, service),
+                            by_pod_ip=routed_subnet_report.serves_backends(cluster, service, port),
+                        )
 
 
-def _called(item: dict[str, Any]) -> Iterator[Key]:
-    """Yield the Services that the API server calls for a webhook configuration, APIService or CRD."""
+def _called(item: dict[str, Any]) -> Iterator[tuple[Key, int]]:
+    """Yield each Service and port that the API server calls for a webhook, APIService or CRD."""
     spec = item.get("spec") or {}
     hooks = [*item.get("webhooks", ()), spec.get("conversion", {}).get("webhook", {})]
     for place in (spec, *(hook.get("clientConfig", {}) for hook in hooks)):
         match place.get("service"):
             case {"name": str(name), "namespace": str(namespace)}:
-                yield Key("Service", name, namespace)
+                yield Key("Service", name, namespace), place["service"].get("port", 443)

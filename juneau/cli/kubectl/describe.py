@@ -12,6 +12,7 @@ from juneau.cli.kubectl import (
     object_checks,
     pod_checks,
     pod_denial_events,
+    routed_subnet_report,
     service_checks,
     service_exposure,
     system_pod_checks,
@@ -75,6 +76,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield pod_denial_events.of_pod(cluster, resource)
             yield _pod_routes(cluster, resource)
             yield _pod_caller_range(cluster, resource)
+            yield routed_subnet_report.of_pod(cluster, resource)
         case res.NetworkPolicy():
             yield of_policy(cluster, resource)
         case Service():
@@ -84,16 +86,21 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield service_exposure.client_addresses(cluster, resource)
             yield service_exposure.isolation(cluster, resource)
             yield _selected(cluster, resource)
+            yield api_server_backends.notes(cluster, [resource])
         case Subnet():
             yield _subnet(cluster, resource)
+            yield routed_subnet_report.of_subnet(cluster, resource)
         case Vpc():
             yield _vpc(cluster, resource)
             yield bandwidth_report.of_vpc(cluster, resource)
+            yield routed_subnet_report.of_vpc(cluster, resource)
         case _:
             header, row = rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
     if isinstance(resource, VpcEndpoint):
         yield (("dns name", name) for name in resource.spec.dns_names)
+        if resource.spec.serve_cluster_ip:
+            yield [("cluster ip", "ordinary Pods and nodes may also use that of the Service, for TCP")]
         yield _caller_range(cluster, resource.spec.vpc)
         yield (
             ("pod address", f"{each.address} for {each.pod}{', freed' if each.freed_at else ''}")
@@ -322,6 +329,8 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
 def _endpoint(endpoint: VpcEndpoint) -> Fact:
     spec = endpoint.spec
     address = endpoint.status.address or "no address"
+    if spec.serve_cluster_ip:
+        address += " and the ClusterIP"
     service = f"Service {spec.service.namespace}/{spec.service.name}"
     return "endpoint", f"{endpoint.name}, {address} in Vpc {spec.vpc}, to {service}"
 

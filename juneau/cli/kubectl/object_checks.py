@@ -15,6 +15,7 @@ from juneau.cli.kubectl import (
     condition_findings,
     legacy_reason_codes,
     pod_checks,
+    routed_subnet_report,
     service_checks,
     system_pod_checks,
     virtual_service_checks,
@@ -55,9 +56,11 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case res.Vpc():
             yield from condition_findings.not_ready(cluster, resource)
             yield from bandwidth_report.check_vpc(cluster, resource)
+            yield from routed_subnet_report.check_vpc(cluster, resource)
         case res.Subnet():
             yield from condition_findings.not_ready(cluster, resource)
             yield from virtual_service_checks.settings(resource)
+            yield from routed_subnet_report.check_subnet(resource)
         case res.VpcEndpoint():
             yield from _of_endpoint(cluster, resource)
         case res.RouteTable() | res.TransitGatewayRouteTable():
@@ -73,6 +76,7 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
 
 def _of_endpoint(cluster: Cluster, endpoint: res.VpcEndpoint) -> Iterator[Finding]:
     yield from service_checks.of_endpoint(cluster, endpoint)
+    yield from routed_subnet_report.check_endpoint(cluster, endpoint)
     own = endpoint.status.condition(POD_ADDRESSES)
     if own and own.status == "False":
         yield condition_findings.from_message(str(endpoint), own.message)

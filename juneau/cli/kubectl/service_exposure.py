@@ -146,11 +146,16 @@ def _isolating(cluster: Cluster, pods: Sequence[Pod]) -> list[list[Policy]]:
     return [[each for each in policies if each.selector.matches(pod.metadata.labels)] for pod in pods]
 
 
-def _allows(policies: list[Policy], pod: Pod, port: ServicePort, source: IPv4Address) -> bool:
-    member = member_of(pod.namespace, IPv4Address(0), pod.metadata.labels, pod.named_ports)
+def target_port(pod: Pod, port: ServicePort) -> int:
+    """Return the Pod's port behind a port of a Service, or 0 if it has none with that name."""
     target = port.target_port or port.port
     named = (each.port for each in pod.named_ports if (each.name, each.protocol) == (target, port.protocol))
-    number = target if isinstance(target, int) else next(named, 0)
+    return target if isinstance(target, int) else next(named, 0)
+
+
+def _allows(policies: list[Policy], pod: Pod, port: ServicePort, source: IPv4Address) -> bool:
+    member = member_of(pod.namespace, IPv4Address(0), pod.metadata.labels, pod.named_ports)
+    number = target_port(pod, port)
     flow = PolicyFlow(source, None, Protocol[port.protocol], number, number)
     return any(each.allows(Direction.INGRESS, member, flow, None) for each in policies)
 

@@ -22,6 +22,7 @@ from juneau.cli.kubectl import (
     egress_holders,
     object_checks,
     pod_checks,
+    routed_subnet_report,
     system_pod_checks,
     trace_from_outside_vpc,
     virtual_service_checks,
@@ -33,7 +34,7 @@ from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api.resources import ANNOTATION, Node, Pod, Service, Subnet
 from juneau.model.cluster import DEFAULT_VPC
-from juneau.node.features.causes import BY_SERVICE
+from juneau.node.features.causes import BY_ROUTED_SUBNET, BY_SERVICE
 
 _ADDRESS: Final = re.compile(r"[\d.]+")
 _MOST_NODES: Final = 3
@@ -133,7 +134,12 @@ class Trace:
         if source and (source.has_ended or not source.status.pod_ip):
             return self._untraced(self._misplaced() or list(pod_checks.not_started(cluster, source)))
         if pod is not None:
-            return self._untraced(self._misplaced() or [self._no_route(pod)])
+            if not routed_subnet_report.is_in_routed_cidr(cluster, pod):
+                return self._untraced(self._misplaced() or [self._no_route(pod)])
+            found = self._cannot_receive(pod)
+            if found:
+                return self._untraced(found)
+            host = pod.status.pod_ip
         if not _ADDRESS.fullmatch(host):
             service = trace_from_outside_vpc.find_service(cluster, host, self._namespace)
             if service is None:
@@ -201,9 +207,9 @@ class Trace:
         if vpc == DEFAULT_VPC:
             return Finding(f"neither the client nor {pod} is in a Vpc, so juneau does not carry this packet")
         cause = f"{pod} is in Vpc {vpc}, to which the cluster network has no route"
-        return Finding(
-            cause, BY_SERVICE if self._sender else "put it behind a NodePort or LoadBalancer Service"
-        )
+        if self._sender:
+            return Finding(cause, f"{BY_SERVICE}; or {BY_ROUTED_SUBNET}")
+        return Finding(cause, "put it behind a NodePort or LoadBalancer Service")
 
     def _ask(self, source: str, host: str, port: str, **query: str) -> list[Finding]:
         traced = self._cluster.ask(
