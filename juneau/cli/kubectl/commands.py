@@ -15,6 +15,7 @@ import typer
 
 from juneau.cli.dns_debug_commands import VpcOption, type_number
 from juneau.cli.kubectl import (
+    api_server_backends,
     cni_events,
     describe_as_tenant,
     dns_query,
@@ -32,7 +33,7 @@ from juneau.cli.kubectl.sysdump import write
 from juneau.cli.kubectl.trace import Trace, cannot_send
 from juneau.cli.terminal_output import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.control.api.discovery.kind_names import UnknownKind, find_kind
-from juneau.control.api.resources import NATGateway, Node, Pod, Subnet, Vpc
+from juneau.control.api.resources import NATGateway, Node, Pod, Service, Subnet, Vpc
 from juneau.control.ipam_audit import open_vpcs
 
 _FOR_KUBECTL: Final = ("kubeconfig", "context", "as")
@@ -190,6 +191,7 @@ def audit(
     notes = (("note", text) for text in open_vpcs(cluster.objects))
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
     facts += cni_warnings
+    facts += api_server_backends.notes(cluster, cluster.objects.all(Service))
     report([*facts, *objects.almost_full(cluster), *encryption_warning.warnings(cluster)], found, output)
 
 

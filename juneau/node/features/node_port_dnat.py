@@ -22,6 +22,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
+from ipaddress import IPv4Network
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
@@ -32,6 +33,7 @@ from juneau.node.features.base import HostNetnsRunner
 from juneau.node.linux import nft_elements, node_port_rules
 from juneau.node.linux.host_link import failing
 from juneau.node.linux.nft_elements import AT_ONCE, Element
+from juneau.node.linux.nftables import Rules
 from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
 
 log = logging.getLogger(__name__)
@@ -64,6 +66,8 @@ class Dnat:
         self._keeper = keeper
         what = f"rules of the nftables table {node_port_rules.TABLE}"
         self._rules = KeptRules(Check.NODE_PORTS, what, self.is_there, self._resync)
+        self._dnat_rules = node_port_rules.RULES
+        self._cluster_ip_clients: tuple[IPv4Network, ...] = ()
         self._owned: dict[ServiceName, dict[Element, bytes]] = {}
         self._claims: dict[Element, dict[ServiceName, bytes]] = {}
         """The value that each Service wants for an element. If several want one, the first by name gets it.
@@ -92,6 +96,13 @@ class Dnat:
         flushes of UDP ports that are scheduled for later do not count.
         """
         return self._writing is None and self._flushing is None
+
+    def set_cluster_ip_clients(self, pod_cidrs: tuple[IPv4Network, ...]) -> None:
+        """Say whose connections to ClusterIPs are DNATed, besides the node's. The next `write` applies it."""
+        if pod_cidrs != self._cluster_ip_clients:
+            self._cluster_ip_clients = pod_cidrs
+            self._dnat_rules = node_port_rules.rules_with_cluster_ips(pod_cidrs)
+            self._is_known = False
 
     async def put(self, owner: ServiceName, elements: Iterable[tuple[Element, bytes]]) -> list[Element]:
         """Replace the elements and values that the Service `owner` wants, without writing to the kernel.
@@ -148,7 +159,7 @@ class Dnat:
             if not self._is_known:
                 return False
             samples = [next(iter(each)) for each in self._samples.values() if each]
-            return await self._in_host_netns(partial(_is_there, samples))
+            return await self._in_host_netns(partial(_is_there, self._dnat_rules, samples))
 
     async def flush_owner(self, owner: ServiceName) -> None:
         """Delete, in the background, the conntrack entries of clients that a Service's source ranges no
@@ -185,7 +196,7 @@ class Dnat:
         self._samples = {}
         async for some in _in_steps([*self._written, *(self._claims if only is None else only)]):
             await self._commit(some)
-        await self._in_host_netns(node_port_rules.RULES.write)
+        await self._in_host_netns(self._dnat_rules.write)
         await self._flush_all(self._written)  # packets may have come while the rules were missing
 
     async def _remove_table(self) -> None:
@@ -293,7 +304,5 @@ def _in_steps(items: Iterable[_T]) -> AsyncIterator[list[_T]]:
     return paced(batched(items, AT_ONCE))
 
 
-def _is_there(samples: Iterable[Element]) -> bool:
-    return node_port_rules.RULES.are_there() and all(
-        nft_elements.has(node_port_rules.TABLE, each) for each in samples
-    )
+def _is_there(rules: Rules, samples: Iterable[Element]) -> bool:
+    return rules.are_there() and all(nft_elements.has(node_port_rules.TABLE, each) for each in samples)

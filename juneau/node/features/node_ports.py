@@ -22,9 +22,10 @@ from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, 
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Named
 from juneau.node import change_impact
-from juneau.node.features import nat_flow_metrics
+from juneau.node.features import cluster_ips, nat_flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind
+from juneau.node.features.cluster_ips import ClusterIpElements, ClusterIpRequest
 from juneau.node.features.node_port_dnat import NODE, Dnat
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
@@ -212,20 +213,37 @@ class PerServiceFeature(Feature[Name]):
 
 
 class NodePorts(PerServiceFeature):
-    """Forwards connections from the host network to the node ports and load balancers of Services in Vpcs."""
+    """Forwards connections from the host network to the node ports and load balancers of Services in Vpcs.
 
-    kinds = (Kind(res.Vpc, NodePortVpc, _open_vpc), Kind(res.Service, NodePortSpec, _exposure))
+    It owns the DNAT table, so it also writes the elements of `cluster_ips.py`.
+    """
+
+    kinds = (
+        Kind(res.Vpc, NodePortVpc, _open_vpc),
+        Kind(res.Service, NodePortSpec, _exposure),
+        cluster_ips.KIND,
+    )
+    triggers = (NodePortSpec, ClusterIpRequest)
 
     def __init__(self, context: FeatureContext) -> None:
         super().__init__(context)
         self._applied: dict[Name, _Applied] = {}
         self._own: tuple[IPv4Address, ...] = ()
         self._dnat = Dnat(self.in_host_netns, self._admits, self.keeper) if self.in_host_netns else None
+        self._cluster_ips = ClusterIpElements(self._dnat) if self._dnat else None
         labels = ("vpc", "namespace", "service", "node_port")
         self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
 
+    def keys(self, view: ClusterView, item: NodePortSpec | ClusterIpRequest) -> Iterator[Name]:
+        if isinstance(item, ClusterIpRequest):
+            yield item.service
+        else:
+            yield from super().keys(view, item)
+
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
+        cluster_ips.served(cluster, key)  # it has no map entries, but this records what `after_write` reads
+
         found = served(cluster, key)
         table = cluster.find(RouteTable, DEFAULT_VPC) if found else None
         if not found or not table or not cluster.find(Machine, cluster.view.node):
@@ -266,6 +284,8 @@ class NodePorts(PerServiceFeature):
                 changed += await self._dnat.put(key, new.exposure.elements(own) if new else ())
             if old and new and old.exposure.clients != new.exposure.clients:
                 narrowed.append(key)
+        if self._cluster_ips:
+            changed += await self._cluster_ips.put(view, keys, is_all=is_all)
         if self._dnat:
             await self._dnat.write(changed)
             for key in narrowed:

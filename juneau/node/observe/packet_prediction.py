@@ -14,19 +14,21 @@ from typing import Any, Final, NamedTuple
 
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key
-from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod
+from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod, Service
 from juneau.model.ids import Mac
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.netstack.types import is_multicast_or_broadcast
+from juneau.node.features import cluster_ips
 from juneau.node.features.base import Feature
-from juneau.node.features.causes import BY_SERVICE, Cause, Reason
+from juneau.node.features.causes import BY_ROUTED_SUBNET, BY_SERVICE, Cause, Reason, unknown
 from juneau.node.features.causes.destination_pods import receivers_of
 from juneau.node.features.causes.explain_dns_failure import NameResolver
 from juneau.node.features.causes.explain_service_failure import key_of
-from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
+from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket, is_routed
 from juneau.node.features.nat_gateway_allowlists import egress_address_of
 from juneau.node.features.node_port_trace_explanations import dnat_target
 from juneau.node.features.node_ports import NodePortSpec
+from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.node import Node
 from juneau.node.observe.counter_help import PLANE, explain
 from juneau.node.workers.daemon.worker_state import WorkerState
@@ -136,6 +138,13 @@ def _trace_address(
         return _result("refused", inside)
     if inside is not None:
         address, port = inside
+    elif opened := _opened_to_cluster(view, pod, address, to):
+        if not _is_ordinary_pod_or_node(view, pod.ip):
+            text = (
+                f"{address} is open only to ordinary Pods and nodes, and {pod.ip} is outside the Pod ranges"
+            )
+            return _result("not carried by juneau", Cause(text, "use a NodePort or LoadBalancer Service"))
+        address = opened
     elif _is_on_node(view, pod, address):
         return _result("not carried by juneau", _not_carried(view, address))
 
@@ -254,6 +263,25 @@ def _group_address(view: ClusterView, pod: Pod, address: IPv4Address) -> Cause |
     return Cause(text, "send to each Pod; a headless Service lists their addresses")
 
 
+def _opened_to_cluster(view: ClusterView, pod: Pod, address: IPv4Address, to: Target) -> IPv4Address | None:
+    """Return the destination with which a packet of the cluster network enters the packet plane because of
+    `routedCIDRs` or `serveClusterIP`, or None if neither applies.
+    """
+    if is_routed(view, pod, address):
+        return address
+
+    service = view.service_by_ip.get(address)
+    if pod.vpc != DEFAULT_VPC or service is None or to.proto != IpProtocol.TCP:
+        return None
+    served = cluster_ips.served(Lookup(view), (service.namespace, service.name))
+    return served.endpoint_address if served and to.port in served.ports else None
+
+
+def _is_ordinary_pod_or_node(view: ClusterView, address: IPv4Address) -> bool:
+    is_pod = any(address in cidr for cidr in view.subnets[DEFAULT_SUBNET].ranges)
+    return is_pod or address in view.node_addresses
+
+
 def _is_on_node(view: ClusterView, pod: Pod, address: IPv4Address) -> bool:
     """Return whether the packet stays in the host network: its sender is in Vpc `default`, and the kernel has
     no route into the packet plane for `address`.
@@ -268,15 +296,31 @@ def _not_carried(view: ClusterView, address: IPv4Address) -> Cause:
     """Explain a destination for which the host network has no route into the packet plane."""
     service = view.service_by_ip.get(address)
     if service and service.vpc != DEFAULT_VPC:
-        text = f"{key_of(service)} belongs to Vpc {service.vpc}: its ClusterIP is not served outside Vpcs"
-        return Cause(text, f"create a VpcEndpoint for it in Vpc {DEFAULT_VPC}, and connect to that")
+        return _unserved_cluster_ip(view, service)
     if address in view.node_addresses or any(
         address in each.balancers for each in view.all(NodePortSpec).values()
     ):
         text = f"no Service of a Vpc has this port at {address}, so the node handles it without juneau"
         return Cause(text, "juneau get services -A -o yaml shows ports and node ports")
     text = "Pods of Vpc default are in the host network, which carries this packet without juneau"
-    return Cause(text, f"if the target is in a Vpc, {BY_SERVICE}" if address in view.vpc_addresses else "")
+    if address in view.vpc_addresses:
+        return Cause(text, f"if the target is in a Vpc, {BY_SERVICE}; or {BY_ROUTED_SUBNET}")
+    return Cause(text, "")
+
+
+def _unserved_cluster_ip(view: ClusterView, service: Service) -> Cause:
+    name = service.namespace, service.name
+    served = cluster_ips.served(Lookup(view), name)
+    if served:
+        text = f"the cluster network reaches only the TCP ports of {key_of(service)} at its ClusterIP"
+        return Cause(text, f"check the port; send UDP to its VpcEndpoint, at {served.endpoint_address}")
+
+    requests = cluster_ips.requests_for(view, name)
+    if requests:
+        return unknown(Key("VpcEndpoint", requests[0].name))
+
+    text = f"{key_of(service)} belongs to Vpc {service.vpc}: its ClusterIP is not served outside Vpcs"
+    return Cause(text, f"create a VpcEndpoint for it in Vpc {DEFAULT_VPC}, with serveClusterIP: true")
 
 
 def _resolve(view: ClusterView, pod: Pod, name: str, port: int) -> IPv4Address | Cause:
@@ -358,6 +402,8 @@ def _other_target(packet: TracedPacket) -> Cause | None:
         found = packet.receiver
         instead = Key("Pod", found.name, found.namespace) if found else Key("Subnet", far.name)
         return _mistaken(pod, address, packet.vpc, f"{instead} of Vpc {far.vpc}", far.vpc)
+    if packet.is_to_routed_cidr:
+        return None  # the address is unique in the cluster
     if route is not None and route.via in ("service", "vpcEndpoint"):
         what = "the ClusterIPs" if route.via == "service" else "the endpoint pool"
         return _mistaken(pod, address, packet.vpc, f"{what} {route.dst}", pod.vpc)
