@@ -15,10 +15,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar
@@ -35,6 +35,7 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
 from juneau.lab.network import namespaces
+from juneau.model import probe_ports
 from juneau.model.addressing import InstalledService
 from juneau.model.ids import Mac
 from juneau.node import VXLAN_INTERFACE
@@ -160,9 +161,16 @@ class Nodes:
         route = {"dst": "0.0.0.0/0", "via": {"type": "natGateway", "natGateway": name}}
         self.apply(res.RouteTable, name, vpc=name, routes=[route])
 
-    def add_pod(self, name: str, subnet: str, node: str, address: str) -> None:
-        """Do what the kubelet and the CNI plugin do. Return as soon as the Pod's containers could start."""
+    def add_pod(
+        self, name: str, subnet: str, node: str, address: str, probes: Mapping[int, int] | None = None
+    ) -> None:
+        """Do what the kubelet and the CNI plugin do. Return as soon as the Pod's containers could start.
+
+        The Subnet must be a /24. `probes` has the Pod's own port for each probe port.
+        """
         annotations = {f"{res.ANNOTATION}subnet": subnet, f"{res.ANNOTATION}address": address}
+        if probes:
+            annotations[res.ANNOTATION + probe_ports.ANNOTATION] = probe_ports.write(probes)
         metadata = {"name": name, "namespace": "default", "annotations": annotations}
         self._apply(res.Pod.model_validate({"metadata": metadata, "spec": {"nodeName": node}}))
         interface = self.call(
@@ -176,7 +184,7 @@ class Nodes:
             ip=IPv4Address(address),
             prefix_len=24,
             mac=Mac(interface.status.mac_address),
-            gateway=IPv4Address("10.80.0.1"),
+            gateway=IPv4Network((address, 24), strict=False)[1],
             mtu=MTU,
             host_netns=namespaces.path(self.netns[node]),
         )
@@ -243,7 +251,7 @@ class Nodes:
         except client.NodeError:  # it is starting
             return False
 
-        kinds = res.Vpc, res.NATGateway, res.RouteTable, res.NetworkPolicy
+        kinds = res.Vpc, res.Subnet, res.VpcEndpoint, res.NATGateway, res.RouteTable, res.NetworkPolicy
         has_seen = all(progress["seen"].get(kind.__name__, -1) >= self.store.latest(kind) for kind in kinds)
         return has_seen and progress["idle"]
 

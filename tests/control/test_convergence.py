@@ -37,7 +37,8 @@ _FLUX = {"kustomize.toolkit.fluxcd.io/name": "tenants"}
 """So that objects can be deleted in any order."""
 _PROVIDER = "{service: {provider: {natSourceSubnet: green}}}"
 _POOL = "endpointPool: {cidrs: [10.90.0.0/24]}"
-_DEFAULT = vpc("default", f"{{service: {{provider: {{natSourceSubnet: default}}}}, {_POOL}}}")
+_ROUTED = "routedCIDRs: [10.81.0.0/16]"
+_DEFAULT = vpc("default", f"{{service: {{provider: {{natSourceSubnet: default}}}}, {_POOL}, {_ROUTED}}}")
 
 
 def _policy(spec):
@@ -82,6 +83,7 @@ CHANGES = [
     _routes("blue", "{dst: 10.81.0.0/24, via: {type: vpcPeering, vpcPeering: bridge}}"),
     _routes("blue", "{dst: 0.0.0.0/0, via: {type: natGateway, natGateway: out}}"),
     _routes("green", "{dst: 10.80.0.0/24, via: {type: vpcPeering, vpcPeering: bridge}}"),
+    subnet("green", "green", "10.81.0.0/24", ", clusterPorts: [80]"),
 ]
 KEYS = [*dict.fromkeys(parse(each)[0].key for each in CHANGES), res.Key("EndpointSlice", "web", "default")]
 
