@@ -22,7 +22,7 @@ e2e e2e-api e2e-policy e2e-cluster-policy scale: export JUNEAU_KUBERNETES ?= new
 # On kind, only the conformance tests need that build, and KIND_TESTS has none.
 e2e-kind: export JUNEAU_KUBERNETES ?= $(if $(ARGS),newest,packaged)
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -193,6 +193,11 @@ e2e-policy: setup-e2e
 ## e2e-cluster-policy  the conformance suite of ClusterNetworkPolicy, inside a Vpc; `make e2e` runs two of its tests
 e2e-cluster-policy: setup-e2e
 	@JUNEAU_ALL_POLICY_TESTS=1 $(PY) -m pytest -v -m cluster tests/e2e/test_cluster_network_policy.py
+
+## e2e-operator  CloudNativePG, Prometheus and the API server dial Pods of Vpcs; Go builds the operator first: once, about 4 CPU minutes
+e2e-operator: setup-e2e
+	@e2e/cloudnative-pg >/dev/null
+	@$(PY) -m pytest -v -m cluster --timeout 900 tests/e2e/routed_clients_suite.py tests/e2e/cloudnative_pg_suite.py $(ARGS)
 
 ## e2e-kind  the tests that depend on kind or on versions, with the oldest Kubernetes and Helm; needs Docker or Podman (see e2e/README.md)
 e2e-kind: kind-engine setup-e2e

@@ -32,6 +32,7 @@ jobs:
           - e2e-api
           - e2e-policy
           - e2e-cluster-policy
+          - e2e-operator
           - e2e-kind-all
           - foreign
           - fuzz
