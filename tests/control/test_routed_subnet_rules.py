@@ -93,6 +93,12 @@ async def test_an_overlap_or_a_misplaced_field_is_refused(embedded, cause):
         await embedded.write(REFUSED[cause])
 
 
+async def test_an_endpoint_that_serves_a_cluster_ip_keeps_its_service(embedded):
+    await embedded.apply(endpoint())
+    with pytest.raises(Refused, match="requests for one could reach the other"):
+        await embedded.write(endpoint().replace("namespace: default", "namespace: other"))
+
+
 async def test_a_subnet_without_ports_is_unique_too_until_it_is_deleted(embedded):
     await embedded.apply(db(""))
     with pytest.raises(Refused, match="must be unique"):

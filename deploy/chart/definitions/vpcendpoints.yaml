@@ -66,8 +66,8 @@ spec:
                 - message: cannot be changed (create another object instead)
                   rule: self == oldSelf
               service:
-                description: The Service to reach. It may be changed unless ingress is true. The endpoint keeps
-                  its address.
+                description: The Service to reach. It may be changed unless ingress or serveClusterIP is true. The
+                  endpoint keeps its address.
                 properties:
                   namespace:
                     description: The Service's namespace.

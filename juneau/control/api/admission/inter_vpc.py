@@ -34,7 +34,7 @@ def endpoint(
         yield from _endpoint_address(objects, new)
     yield from private_dns.endpoint(objects, new, old, installation)
     yield from node_port_and_ingress.of_endpoint(new, old)
-    yield from routed_subnets.of_endpoint(new)
+    yield from routed_subnets.of_endpoint(new, old)
 
 
 def _endpoint_address(objects: Objects, new: VpcEndpoint) -> Iterator[Refusal]:

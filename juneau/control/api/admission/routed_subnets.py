@@ -120,7 +120,13 @@ def _conflicts(
             yield Refusal(cause, _ANOTHER, (other.owner,))
 
 
-def of_endpoint(new: VpcEndpoint) -> Iterator[Refusal]:
+def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
+    # A node cannot change its DNAT and its BPF maps at once.
+    if old is not None and old.spec.serve_cluster_ip and old.spec.service != new.spec.service:
+        cause = "spec.service cannot be changed with spec.serveClusterIP"
+        yield Refusal(
+            f"{cause}: requests for one could reach the other", "create another VpcEndpoint instead"
+        )
     if new.spec.serve_cluster_ip and new.spec.vpc != DEFAULT_VPC:
         cause = f"spec.serveClusterIP needs vpc: {DEFAULT_VPC}, the cluster network"
         yield Refusal(cause, "Pods of other Vpcs reach the ClusterIP of a shared Service")

@@ -48,7 +48,8 @@ class VpcEndpointSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc whose Pods may use the endpoint."""
     service: ServiceReference
-    """The Service to reach. It may be changed unless ingress is true. The endpoint keeps its address."""
+    """The Service to reach. It may be changed unless ingress or serveClusterIP is true. The endpoint keeps
+    its address."""
     dns_names: Annotated[
         tuple[DnsNameOrWildcard, ...], Field(max_length=64, json_schema_extra=LIST_WITHOUT_DUPLICATES)
     ] = ()
