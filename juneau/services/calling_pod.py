@@ -13,7 +13,7 @@ def pod_of(request: object) -> PodIdentity | None:
     """Return the calling Pod, or None if it is unknown.
 
     `request` is a TCP handler's writer, a UDP handler's request, an ASGI scope, a WSGI environment, or a
-    request of FastAPI, Starlette, Django, Flask, Quart or aiohttp. Anything else raises TypeError.
+    request of FastAPI, Starlette, Django, Flask, Quart, Falcon or aiohttp. Anything else raises TypeError.
     """
     pod: PodIdentity | None
     if isinstance(request, PacketRequest):
@@ -26,7 +26,8 @@ def pod_of(request: object) -> PodIdentity | None:
 
 
 def _asgi_scope_of(request: object) -> Mapping[str, Any]:
-    for candidate in (getattr(request, "scope", None), getattr(request, "environ", None), request):
+    attributes = [getattr(request, name, None) for name in ("scope", "environ", "env")]
+    for candidate in (*attributes, request):
         if isinstance(candidate, Mapping):
             scope: Mapping[str, Any] = candidate.get("asgi.scope", candidate)
             return scope

@@ -8,12 +8,13 @@ import threading
 import time
 import weakref
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import aiohttp
 import flask
 import pytest
 from aiohttp import web
-from fastapi import FastAPI, Request, WebSocket
+from fastapi import BackgroundTasks, FastAPI, Request, WebSocket
 from fastapi.responses import PlainTextResponse
 
 from juneau.services import Listener, Protocol, VpcService, get_readiness, load_service, pod_of, shared
@@ -361,6 +362,81 @@ def test_what_the_application_uses_outlives_the_vpc_that_has_opened_it(monkeypat
         for client in GLOBAL_CLIENTS.values():
             assert not client.task.done()
             assert not client.writer.is_closing()
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_work_after_the_response_outlives_the_vpc(has_middleware):
+    app = FastAPI()
+    events = []
+    if has_middleware:  # it runs the route in another task
+        app.middleware("http")(lambda request, call_next: call_next(request))
+
+    async def store():
+        await asyncio.sleep(10)
+        events.append("stored")
+
+    @app.get("/")
+    async def accept(tasks: BackgroundTasks):
+        tasks.add_task(store)
+
+    with ServiceNetwork(shop_of(app)) as net:
+        assert net.run(get(), on=net.pod("blue")) == "null"
+        net.delete_vpc("blue")
+        net.run(asyncio.sleep(60))
+        assert events == ["stored"]
+
+
+class Scheduler:
+    """Like APScheduler, it runs all jobs in the context of whoever has woken it."""
+
+    def wake(self, job):
+        self.task = asyncio.create_task(self.run(job))
+
+    async def run(self, job):
+        await job
+
+
+async def in_task_group(step):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(step)
+
+
+async def with_timeout(step):
+    await asyncio.gather(asyncio.wait_for(step, 30))
+
+
+async def append_later(events, event):
+    await asyncio.sleep(10)
+    events.append(event)
+
+
+@pytest.mark.parametrize("run_step", [asyncio.gather, in_task_group, with_timeout])
+def test_a_job_of_the_application_keeps_the_tasks_that_it_waits_for(run_step, monkeypatch):
+    monkeypatch.setitem(GLOBAL_CLIENTS, "scheduler", Scheduler())
+    events = []
+
+    class Shop(VpcService, app=FastAPI()):
+        async def start(self):
+            GLOBAL_CLIENTS["scheduler"].wake(run_step(append_later(events, "global job")))
+            self.scheduler = Scheduler()
+            self.scheduler.wake(run_step(append_later(events, "own job")))
+            self.task = asyncio.create_task(append_later(events, "own task"))
+
+    with ServiceNetwork(Shop) as net:
+        net.vpc("blue")
+        net.run(asyncio.sleep(1))
+        net.delete_vpc("blue")
+        net.run(asyncio.sleep(60))
+        assert events == ["global job"]
+
+
+def test_pod_of_takes_a_request_like_falcons():
+    def app(environ, start_response):
+        start_response("200 OK", [])
+        return [pod_of(SimpleNamespace(env=environ)).name.encode()]
+
+    with ServiceNetwork(shop_of(app)) as net:
+        assert net.run(get(), on=net.pod("blue", name="ann")) == "ann"
 
 
 def test_sockets_go_to_the_nodes_network_and_readiness_is_for_one_vpc():

@@ -63,6 +63,10 @@ def context_of(source: object) -> Context | None:
     return context if isinstance(context, Context) else None
 
 
+def done_callbacks_of(future: asyncio.Future[Any]) -> list[object]:
+    return [callback for callback, _ in future._callbacks or ()]
+
+
 # TLS
 
 

@@ -52,6 +52,12 @@ def has_client_left(send: object) -> bool:
     return bool(cycle.disconnected or cycle.transport.is_closing())  # the flag misses pipelined requests
 
 
+def has_responded(send: object) -> bool:
+    """Return whether the application has given its whole response to uvicorn's `send`."""
+    cycle = getattr(send, "__self__", None)
+    return cycle is not None and bool(cycle.response_complete)
+
+
 def _is_of_uvicorn(factory: ProtocolFactory) -> bool:
     return getattr(factory, "__module__", "") == "uvicorn.server" and inspect.isfunction(factory)
 

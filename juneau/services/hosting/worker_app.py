@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
@@ -110,7 +110,7 @@ async def _run_asgi(app: Any, **options: Any) -> AsyncIterator[SiteFactory]:
             raise CannotRun(
                 f"the lifespan yields {min(taken)!r}, which juneau sets for each request (rename it)"
             )
-        yield partial(_UvicornSite, config, lifespan.state)
+        yield partial(_UvicornSite, config, lifespan.state, _Requests(config.loaded_app))
     finally:
         await lifespan.shutdown()
 
@@ -162,7 +162,12 @@ class Site(ABC):
         self._close_when_idle()
         if self._tasks():
             await asyncio.wait(self._tasks(), timeout=GRACE_S)
-        await own_tasks.cancel(self._tasks())
+
+        # Work after a response, such as Starlette's `BackgroundTasks`, goes on: no client would repeat it.
+        await own_tasks.cancel([task for task in self._tasks() if not self._has_responded(task)])
+
+    def _has_responded(self, task: asyncio.Task[None]) -> bool:
+        return False
 
     @abstractmethod
     def _protocol(self) -> asyncio.BaseProtocol: ...
@@ -180,6 +185,23 @@ def _lacks_handler(listener: Listener) -> bool:
     return listener.handle is None or getattr(listener.handle, "__func__", None) is VirtualService.handle_tcp
 
 
+class _Requests:
+    """The running HTTP requests of an ASGI application, in all VPCs."""
+
+    def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
+        self._app = app
+        self.sends: dict[asyncio.Task[Any] | None, object] = {}
+        """The `send` of each task. This also keeps a task from the garbage collector after its site's end."""
+
+    async def run(self, scope: object, receive: object, send: object) -> None:
+        task = asyncio.current_task()
+        self.sends[task] = send
+        try:
+            return await self._app(scope, receive, send)
+        finally:
+            del self.sends[task]
+
+
 class _UvicornSite(Site):
     """It is also the `ServerState` of its protocols. A `uvicorn.Server` would wake ten times a second in each
     VPC, to update the Date header.
@@ -187,9 +209,12 @@ class _UvicornSite(Site):
 
     _default_port = Interface.ASGI.port
 
-    def __init__(self, config: uvicorn.Config, lifespan_state: dict[str, Any], service: VpcService) -> None:
+    def __init__(
+        self, config: uvicorn.Config, lifespan_state: dict[str, Any], requests: _Requests, service: VpcService
+    ) -> None:
         self._config = config
         self._lifespan_state = lifespan_state
+        self._requests = requests
         self._service = service
 
         self.total_requests = 0
@@ -203,6 +228,7 @@ class _UvicornSite(Site):
     def _protocol(self) -> asyncio.BaseProtocol:
         create: Callable[..., Any] = self._config.http_protocol_class
         protocol = create(config=self._config, server_state=self, app_state=self._lifespan_state)
+        protocol.app = self._requests.run
         return web_servers.attach_caller(protocol, service=self._service)
 
     def _close_when_idle(self) -> None:
@@ -211,6 +237,9 @@ class _UvicornSite(Site):
 
     def _tasks(self) -> list[asyncio.Task[None]]:
         return list(self.tasks)
+
+    def _has_responded(self, task: asyncio.Task[None]) -> bool:
+        return web_servers.has_responded(self._requests.sends.get(task))
 
 
 @lru_cache(maxsize=1)

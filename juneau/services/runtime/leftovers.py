@@ -15,11 +15,13 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from contextvars import Context
 from functools import lru_cache
 from subprocess import Popen
 from types import FrameType, FunctionType, ModuleType, TracebackType
 from typing import Any, Final, TypeAlias, TypeVar
 
+from juneau.netstack.aio.asyncio_internals import done_callbacks_of
 from juneau.services.hosting import child_processes, own_tasks
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.sockets.scope import BaseScope
@@ -196,10 +198,24 @@ def held_by(owners: Iterable[object], tasks: list[_T]) -> list[_T]:
     return [task for task in tasks if _identity(task) in parts]
 
 
+def awaited_by(waiters: list[asyncio.Task[Any]], tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
+    """Return those of `tasks` whose end wakes one of `waiters`, as with `gather` or a task group."""
+    if not (waiters and tasks):
+        return []
+
+    ends = (*_NO_USERS, asyncio.Task, Context, type, ModuleType, set)  # as in `tasks.discard`
+    excluded = _globals_of_modules()
+    wanted = set(map(_identity, waiters))
+    return [task for task in tasks if wanted & _reachable(done_callbacks_of(task), ends, excluded)]
+
+
 def refers_to(value: object, target: object) -> bool:
     """Return whether `value` leads to `target`, for example by a closure, but not by globals."""
-    globals_of_modules = [vars(module) for module in _modules() if type(module) is ModuleType]
-    return _identity(target) in _reachable([value], (*_NO_USERS, type, ModuleType), globals_of_modules)
+    return _identity(target) in _reachable([value], (*_NO_USERS, type, ModuleType), _globals_of_modules())
+
+
+def _globals_of_modules() -> list[object]:
+    return [vars(module) for module in _modules() if type(module) is ModuleType]
 
 
 def _modules() -> list[object]:

@@ -20,7 +20,7 @@ from juneau.services.hosting import own_tasks, worker_app
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import STOP_GRACE_S
 from juneau.services.runtime import life_cycle
-from juneau.services.runtime.leftovers import Leftovers, held_by, refers_to
+from juneau.services.runtime.leftovers import Leftovers, awaited_by, held_by, refers_to
 from juneau.services.runtime.life_cycle import Program
 from juneau.services.runtime.programs import NO_SERVER_YET, ForWorker, keep_servers_open
 from juneau.services.shared_members import shared_members_of
@@ -122,14 +122,24 @@ class VpcObjects:
         if self.shared_scope is None or not self.has_app:
             return []
 
+        of_requests = []
         uncertain = []
         for task in own_tasks.of_scope(servers):
             if worker_app.is_of_request(task):
                 if not self._runs_method(task):
                     own_tasks.move(task, self.shared_scope)
+                    of_requests.append(task)
             elif not self._is_own(task):
                 own_tasks.move(task, self.shared_scope)
                 uncertain.append(task)
+
+        # A scheduler runs the jobs of all VPCs in the scope that has last woken it. Cancelling a task that
+        # such a job waits for would cancel the job.
+        moved = of_requests + uncertain
+        while moved := awaited_by(moved, own_tasks.of_scope(servers)):
+            for task in moved:
+                own_tasks.move(task, self.shared_scope)
+            uncertain += moved
         return uncertain
 
     def report_library_tasks(self, servers: OpenServers, step: str) -> None:
