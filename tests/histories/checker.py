@@ -9,6 +9,7 @@ from juneau.control.api import resources as res
 from tests.histories import steps
 from tests.histories.forbidden_packets import ForbiddenPackets
 from tests.histories.judge import Judge
+from tests.histories.leftovers import inventory
 from tests.histories.model.addresses import NODES, OUTSIDE
 from tests.histories.model.paths import paths
 from tests.histories.model.timeline import Timeline
@@ -50,10 +51,13 @@ class Checker:
                 netns = self._cluster.netns["servers" if place == OUTSIDE else place]
                 self._sockets.add_place(place, f"/run/netns/{netns}")
                 self._traffic.listen(place)
+            self.world.wait()
+            before = inventory(self._cluster)
             steps.play(history, actions | {"check": self._check}, self.played)
             self.world.delete_everything()
         finally:
             self._sockets.close_all()
+        self._check_leftovers(before)
         self._check_logs()
 
     def _record_caller_ranges(self, resource):
@@ -155,6 +159,13 @@ class Checker:
                 flow.first_version = len(self.timeline.configs) - 1
         self._traffic.held = held
         self._traffic.close({*old_flows, *new_flows} - {*held})
+
+    def _check_leftovers(self, before):
+        deadline = time.monotonic() + _PATIENCE_S
+        while left := inventory(self._cluster) - before:
+            if time.monotonic() > deadline:
+                raise Finding(f"left after everything was deleted: {dict(left)}")
+            time.sleep(0.1)
 
     def _check_logs(self):
         for process in self._cluster.links:
