@@ -167,18 +167,13 @@ def _to_own_backend(config, probe, pod, via, backend):
 
 def _to_ordinary_backend(config, probe, pod, via, backend):
     source = at.NODE_BRIDGES[pod.node] if backend.node == pod.node else at.NODES[pod.node]
-    egress = allows(config, pod, "egress", Peer(backend.address, PORT, probe.protocol, backend))
+    egress = _egress_to_other_vpc(config, pod, Peer(backend.address, PORT, probe.protocol, backend))
     return Path(backend.life, f"{via} to the cluster", source, egress=egress)
 
 
 def _to_foreign_backend(config, probe, is_open, pod, via, service, backend):
     server = Peer(backend.address, PORT, probe.protocol, backend, before_dnat=(probe.address, probe.port))
-    egress = allows(config, pod, "egress", server)
-
-    # The client's node checks the backend's Admin rules, because the backend's node sees no Pod.
-    client = Peer(pod.address, PORT, probe.protocol, pod)
-    if policies.tier_action(config, "Admin", backend, "ingress", client) == "Deny":
-        egress = Grade.NEVER
+    egress = _egress_to_other_vpc(config, pod, server)
 
     provider = services.provider_spec(config, service.vpc)
     has_callers = provider.get("callerAddresses") and service.spec.get("callerAddresses")
@@ -192,6 +187,12 @@ def _to_foreign_backend(config, probe, is_open, pod, via, service, backend):
             config, probe, backend, f"{via} with SNAT", services.snat_cidr(config, service.vpc)
         )
         yield path._replace(egress=egress)
+
+
+def _egress_to_other_vpc(config, pod, server):
+    client = Peer(pod.address, PORT, server.protocol, pod)
+    admitted = policies.admits_foreign_client(config, server.pod, client)
+    return min(allows(config, pod, "egress", server), admitted)
 
 
 def _from_address(config, probe, backend, via, source):

@@ -45,6 +45,19 @@ def allows_dns(config, pod):
     return allows(config, pod, "egress", Peer(server, 53, "udp", KUBE_DNS))
 
 
+def admits_foreign_client(config, backend, client):
+    """Apply a backend's Admin rules, as the client's node does, because the backend's node sees no Pod."""
+    if tier_action(config, "Admin", backend, "ingress", client) == "Deny":
+        return Grade.NEVER
+
+    if backend.is_ordinary:  # nodes do not know its labels, so a Deny for other labels fails closed
+        for policy in config.all("ClusterNetworkPolicy"):
+            has_denial = any(rule["action"] == "Deny" for rule in policy.spec.get("ingress", ()))
+            if policy.spec["tier"] == "Admin" and has_denial:
+                return Grade.MAY
+    return Grade.MUST
+
+
 def is_selected(config, pod):
     return bool(_policies_of(config, pod) or _cluster_policies_of(config, pod))
 
