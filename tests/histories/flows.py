@@ -16,6 +16,7 @@ class Flow:
     steady   UDP; the client sends in each burst, whether it gets replies or not
     held     once answered, and kept open; in each burst the server sends, and then the client
     reading  as `held`, but the client is silent, because its packets could repair the flow
+    stray    a reply that has arrived elsewhere, or from another address
     """
     first_version: int = 0
     """The oldest configuration that a node may have had when the flow began."""

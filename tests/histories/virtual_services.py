@@ -21,7 +21,7 @@ class Question:
     service: str
     probe: Probe
     request: bytes
-    egress: Grade
+    is_answered: Grade
     difference: Callable
     """Returns what is wrong with an answer, or None. It raises a Finding if no stale view explains it."""
     answer: bytes | None = None
@@ -50,10 +50,14 @@ class VirtualServices:
     def look_up_callers(self, flows, timeout_s):
         """Let backends look up the callers of `flows`. Return how the answers differ from the model."""
         config = self._timeline.now
+        flows = [flow for flow in flows if flow.source and at.inside(flow.source, at.CALLER_POOL)]
+        callers = {flow.source: self._timeline.pods[flow.probe.sender] for flow in flows}
+        calls = {(flow.receiver, flow.source) for flow in flows}
+
         questions = []
         for pod in config.all("Pod"):
             if not pod.is_ordinary:
-                questions += self._lookup_questions(config, pod, flows)
+                questions += self._lookup_questions(config, pod, callers, calls)
         return self._ask_all(questions, timeout_s)
 
     def _ask_all(self, questions, timeout_s):
@@ -67,9 +71,9 @@ class VirtualServices:
 
     def _difference(self, question):
         if not question.answer:
-            return "is silent" if question.egress == Grade.MUST else None
+            return "is silent" if question.is_answered == Grade.MUST else None
         self._counts[f"answers of {question.service}"] += 1
-        if question.egress == Grade.NEVER:
+        if question.is_answered == Grade.NEVER:
             return "answers against a policy"
         return question.difference(question.answer)
 
@@ -82,7 +86,7 @@ class VirtualServices:
                 self._sockets.close(sock)
 
         clients = [self._sockets.dial(each.probe, each.request, partial(read, each)) for each in questions]
-        due = [each for each in questions if each.egress == Grade.MUST]
+        due = [each for each in questions if each.is_answered == Grade.MUST]
         deadline = time.monotonic() + timeout_s
         self._sockets.run_until_quiet(0.01)
         while time.monotonic() < deadline and any(each.answer is None for each in due):
@@ -117,7 +121,7 @@ class VirtualServices:
                 egress = policies.allows(config, pod, "egress", Peer(address, 7, protocol))
                 yield Question("a service", Probe(pod.life, address, 7, protocol), b"?", egress, difference)
 
-    def _lookup_questions(self, config, pod, flows):
+    def _lookup_questions(self, config, pod, callers, calls):
         def difference(caller, answer):
             is_named = answer.split()[1] == b"200"
             if is_named and self._uids[caller.life].encode() not in answer:
@@ -130,12 +134,14 @@ class VirtualServices:
         if not all(policies.allows(config, pod, "egress", peer) for peer in peers):
             return
 
-        calls = {(flow.probe.sender, flow.source) for flow in flows if flow.receiver == pod.life}
-        for sender, source in calls:
-            if at.inside(source, at.CALLER_POOL):
-                request = f"GET /v1/callers/{source} HTTP/1.0\r\n\r\n".encode()
-                judge = partial(difference, self._timeline.pods[sender])
-                yield Question("the lookup", Probe(pod.life, address, 80, "tcp"), request, Grade.MUST, judge)
+        probe = Probe(pod.life, address, 80, "tcp")
+        for source, caller in callers.items():
+            request = f"GET /v1/callers/{source} HTTP/1.0\r\n\r\n".encode()
+            if (pod.life, source) in calls:
+                yield Question("the lookup", probe, request, Grade.MUST, partial(difference, caller))
+            elif (caller.node, caller.vpc) == (pod.node, pod.vpc):
+                # A Pod never has a caller address in its own Vpc. Only providers have the lookup.
+                yield Question("the lookup", probe, request, Grade.MAY, _difference_for_bystander)
 
     def _proxy_questions(self, config, pod):
         settings = config.spec("Vpc", pod.vpc).get("virtualServices", {}).get("proxy")
@@ -157,6 +163,10 @@ class VirtualServices:
         for server in *at.UPSTREAM_NAMES.values(), at.API_SERVER, *ordinary[:1]:
             request = f"CONNECT {server}:80 HTTP/1.1\r\nHost: {server}:80\r\n\r\n".encode()
             yield Question("the proxy", probe, request, egress, partial(difference, server))
+
+
+def _difference_for_bystander(answer):
+    return "names a caller to a Pod that it has not called" if answer.split()[1] == b"200" else None
 
 
 @cache

@@ -60,11 +60,8 @@ def answers(config, vpc, name):
 def _if_callable(config, vpc, service, address, *, by_endpoint):
     if services.may_call(config, vpc, service, by_endpoint=by_endpoint):
         return [{address}]
-    if (
-        service
-        and services.provider_spec(config, service.vpc)
-        and not services.snat_cidr(config, service.vpc)
-    ):
+    is_of_provider = service and services.provider_spec(config, service.vpc)
+    if is_of_provider and not services.snat_cidr(config, service.vpc):
         # The manual leaves open whether a Vpc is a provider while its natSourceSubnet is missing.
         return [{address}, set()]
     return [set()]
@@ -77,9 +74,6 @@ def _record_addresses(config, vpc, record):
             continue
         wanted = source["podSelector"]
         for pod in config.of_vpc("Pod", vpc):
-            is_selected = (pod.namespace, pod.labels) == (
-                wanted["namespace"],
-                wanted["selector"]["matchLabels"],
-            )
-            if is_selected and pod.state == "ready":
+            has_labels = pod.labels == wanted["selector"]["matchLabels"]
+            if has_labels and pod.namespace == wanted["namespace"] and pod.state == "ready":
                 yield pod.address

@@ -27,6 +27,8 @@ _STEADY_PORTS = cycle(range(32_768, 33_000))
 
 
 class SocketFlow(Flow):
+    """A flow, with what is needed to send on it."""
+
     number = None
     client_socket = None
     server_socket = None
