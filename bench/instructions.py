@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import argparse
 import ctypes
+import gc
 import os
 import re
 import shutil
 import sys
 import zipfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -23,6 +25,7 @@ from bench.model import ROOT, BenchError, run
 from bench.report import markdown
 from bench.rig import runs, web, workloads
 from bench.rig.rig import LOOPS, CountingWorkerLoop, Rig, WorkerLoop
+from juneau.node.base import python_gc_tuning
 from juneau.services.hosting import process
 
 WORKLOADS: Final[dict[str, Callable[[], workloads.Workload]]] = {
@@ -33,6 +36,7 @@ WORKLOADS: Final[dict[str, Callable[[], workloads.Workload]]] = {
     "forwarded": workloads.DnsForwarded,
     "http": web.Aiohttp,
     "fastapi": web.FastApi,
+    "fastapi-gc": web.FastApiWithCollector,
     "asgi": web.Asgi,
     "asgi-close": web.AsgiClose,
     "tls": web.Tls,
@@ -59,8 +63,14 @@ class _Instructions(runs.Measurement):
     def __init__(self, name: str, iterations: list[int], callgrind: Any) -> None:
         self._name, self._iterations, self._callgrind = name, iter(iterations), callgrind
         self._counted: list[int] = []
+        self._collector = ExitStack()
 
     async def before(self, rig: Rig) -> None:
+        if WORKLOADS[self._name] is web.FastApiWithCollector:
+            # Collect as the build's workers do. Up to 0.7.0, they have the daemon's settings.
+            tuning = getattr(python_gc_tuning, "ordinary_collections", python_gc_tuning.rare_collections)
+            self._collector.enter_context(tuning())
+            gc.enable()
         self._callgrind.instrument()
 
     async def exchange(self, rig: Rig, counted: bool) -> None:
@@ -81,6 +91,7 @@ class _Instructions(runs.Measurement):
         await self._idle(rig)
         self._callgrind.dump(f"{self._name}-idle".encode())
         self._callgrind.stop()
+        self._collector.close()
 
     async def _idle(self, rig: Rig) -> None:
         """Each iteration resumes all outer coroutines, so there must be as many as around `exchange`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import ssl
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import ClassVar
@@ -15,6 +16,10 @@ from juneau.services import VirtualService
 from juneau.testing import packets
 
 
+def _tcp_of(packet: bytes) -> packets.Tcp:
+    return packets.Tcp.decode(packet[packets.Ipv4.decode(packet).header_length :])
+
+
 class HttpClient(Client):
     def __init__(self, dport: int, sport: int) -> None:
         super().__init__(dport, sport)
@@ -24,7 +29,7 @@ class HttpClient(Client):
         """Receive those packets that are for this client. Return the frames with its ACKs."""
         acks = []
         for packet in sent:
-            tcp = packets.Tcp.decode(packet[packets.Ipv4.decode(packet).header_length :])
+            tcp = _tcp_of(packet)
             if tcp.dport == self.sport:
                 acks += [self.segment(ack=end) for end in self.receive([packet])]
                 self.answer += self.decrypt(bytes(tcp.payload))
@@ -100,7 +105,10 @@ class Web(Workload):
         frames = [client.request(self.text) for client in self.clients]
         while True:
             sent = yield frames
-            frames = [ack for client in self.clients for ack in client.take(sent)]
+            by_port = defaultdict(list)
+            for packet in sent:
+                by_port[_tcp_of(packet).dport].append(packet)
+            frames = [ack for client in self.clients for ack in client.take(by_port[client.sport])]
             if all(client.has_answer() for client in self.clients):
                 return  # the next request carries the ACK
             assert frames, "the server has stopped before the end of its answer"
@@ -112,6 +120,12 @@ class Aiohttp(Web):
 
 class FastApi(Web):
     server = "fastapi"
+
+
+class FastApiWithCollector(FastApi):
+    """So many requests are open at once that they reach Python's threshold for a garbage collection."""
+
+    share, units, warm_up = 128, 8, 2
 
 
 class Asgi(Web):
