@@ -1,0 +1,1 @@
+"""A Django project with one model, for test_web_applications.py."""
