@@ -43,6 +43,13 @@ spec:
       || object.spec.?nodeSelector[?'juneau.loutres.me/ready'].orValue('') == 'true'
     reason: Forbidden
     message: the Pod lacks the affinity for nodes without the label juneau.loutres.me/absent, which juneau's webhook adds (does it run with tenancy.strict?)
+  # Of an init container, Kubernetes lets an update change only the image. Webhooks before 0.8.0 would admit that.
+  - expression: >-
+      request.kind.kind != 'Pod' || oldObject == null
+      || oldObject.spec.?initContainers[?0].?name.orValue('') != 'juneau-address-check'
+      || object.spec.?initContainers[?0].?image == oldObject.spec.?initContainers[?0].?image
+    reason: Forbidden
+    message: init container juneau-address-check cannot be changed
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

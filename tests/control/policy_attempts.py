@@ -354,7 +354,7 @@ async def check_tenants(plane: ControlPlane) -> None:
 
 async def _check_pods_outside_subnet(plane: ControlPlane, admin: Connection) -> None:
     """The controller may delete only `outside`. These Pods have no node, so nothing is dialled."""
-    pods = "/api/v1/namespaces/selected/pods"
+    pods = "/api/v1/namespaces/labelled/pods"
     addresses = {"outside": "10.244.1.9", "right": "10.80.0.9", "waiting": "", "earlier": "10.244.1.9"}
     stored = [(pods, _pod("earlier", "red"))]
     for name in ("outside", "right", "waiting"):
@@ -392,6 +392,10 @@ def _beside_address_check(pods: str) -> Iterator[Attempt]:
     debug = {"spec": {"ephemeralContainers": [{"name": "debug", "image": "none"}]}}
     for name, expected in (("right", ADMITTED), ("web", ADMITTED), ("outside", policy), ("waiting", policy)):
         yield Attempt(expected, "PATCH", f"{pods}/{name}/ephemeralcontainers", debug)
+
+    for field, expected in (("containers", ADMITTED), ("initContainers", "juneau-tenancy")):
+        new_image = [{"op": "add", "path": f"/spec/{field}/0/image", "value": "own"}]
+        yield Attempt(expected, "PATCH", f"{pods}/right", new_image)
 
     run = f"{pods}/right/exec?command=true&stdout=true"
     yield Attempt(policy, "POST", f"{run}&container=juneau-address-check")

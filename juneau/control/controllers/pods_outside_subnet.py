@@ -24,7 +24,7 @@ from juneau.control.api.resources import Key, NetworkInterface, Pod, Resource, S
 from juneau.control.api.resources.core import SYSTEM_NAMESPACE
 from juneau.control.controllers.base import ready
 from juneau.control.controllers.network_interface import POD_NOT_IN_SUBNET
-from juneau.control.store import paths
+from juneau.control.store import cached_objects, paths
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore
 from juneau.control.store.interface import Conflict, NotFound, StoreError
@@ -54,7 +54,7 @@ class PodsOutsideSubnet:
     def __init__(self, connection: Connection, identity: str) -> None:
         """`identity` names this replica in Events."""
         self._connection = connection
-        self._store = ApiStore(connection)
+        self._store = ApiStore(connection, trim_pod=cached_objects.for_controller)
         self._identity = identity
         self._reported: dict[Key, NetworkInterface] = {}
         self._candidates: dict[Key, Pod] = {}
