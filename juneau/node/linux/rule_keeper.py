@@ -65,9 +65,10 @@ class RuleKeeper:
 
     @property
     def lasting_problems(self) -> list[str]:
-        """The errors of `problems` that retries have not cured."""
-        failures = self._failures_in_a_row
-        return [error for check, error in self.problems.items() if failures[check] >= _LASTING_AFTER_FAILURES]
+        """All errors of `problems`, once retries have not cured one of them. Another may be its cause."""
+        if max(self._failures_in_a_row.values(), default=0) < _LASTING_AFTER_FAILURES:
+            return []
+        return list(self.problems.values())
 
     def watch(self, netns: Path | None) -> None:
         """Check all rules soon after any change in this network namespace. None is the current one."""
