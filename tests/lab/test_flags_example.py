@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.doc_blocks import ROOT
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod
-from tests.lab.test_orders_example import database  # noqa: F401 - a fixture
+from tests.lab.postgres_pod import database as database
 from tests.manifest_text import subnet, vpc
 from tests.scraped_metrics import scrape
 from tests.waiting import wait_until
@@ -60,7 +60,7 @@ def counted_puts(lab):
     )
 
 
-def test_it_serves_two_vpcs_and_a_successor(tmp_path, database):  # noqa: F811
+def test_it_serves_two_vpcs_and_a_successor(tmp_path, database):
     traces = tmp_path / "traces.txt"
     traces.touch()
     collector = COLLECTOR_MANIFESTS % json.dumps([sys.executable, "-c", COLLECTOR, str(traces)])
