@@ -116,7 +116,7 @@ def test_describe_audit_and_trace_give_the_rule_for_an_ingress_controller_and_it
         assert [each.problems for each in reports] == [[], [], []]
         assert reports[-1].facts["result"] == [PARTLY_TRACED]
         [problem] = cluster.run("trace --from controller --to web:80").problems
-        assert problem["advice"] == "create a VpcEndpoint for it in Vpc default, and connect to that"
+        assert problem["advice"] == "create a VpcEndpoint for it in Vpc default, with serveClusterIP: true"
 
 
 def test_a_trace_to_the_address_of_one_pod_names_only_that_backend():

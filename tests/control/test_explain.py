@@ -20,8 +20,8 @@ VERSION:    v1alpha1
 FIELD: service <Object>
 
 DESCRIPTION:
-    The Service to reach. It may be changed unless ingress is true. The endpoint
-    keeps its address.
+    The Service to reach. It may be changed unless ingress or serveClusterIP is
+    true. The endpoint keeps its address.
 
 FIELDS:
   namespace  <string> -required-
