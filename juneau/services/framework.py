@@ -314,6 +314,8 @@ class VirtualService:
         cls, *, connects_to_pods: bool | None = None, start_timeout_s: float | None = None, **kwargs: Any
     ) -> None:
         super().__init_subclass__(**kwargs)
+
+        # A keyword that is not given keeps the value of the base class.
         if connects_to_pods is not None:
             if not isinstance(connects_to_pods, bool):
                 raise TypeError(f"{cls.__name__}: connects_to_pods is {connects_to_pods!r}, allowed a bool")
@@ -327,14 +329,18 @@ class VirtualService:
         if shared_members_of(cls) and not issubclass(cls, VpcService):
             raise TypeError(f"{cls.__name__}: `@shared` is for a VpcService (here, `start` is for all VPCs)")
 
+        # These two are not inherited, because a subclass is another service.
         if "name" not in cls.__dict__:
             cls.name = cls.__name__.lower()
         if "service_id" not in cls.__dict__:
             cls.service_id = foreign_service_id(cls.name)
+
         for ports in ("tcp_ports", "udp_ports"):
             port = getattr(cls, ports)
-            if isinstance(port, int):
+            if isinstance(port, int):  # as `(80)` is, without its comma
                 raise TypeError(f"{cls.__name__}.{ports} is {port}, allowed a tuple: ({port},)")
+
+        # Report a mistake here, and not when the first Pod gets the variable.
         for name, value in cls.pod_env.items():
             if not (isinstance(name, str) and isinstance(value, str) and name and "=" not in name):
                 raise TypeError(f"{cls.__name__}.pod_env: {name!r}: {value!r}, allowed text for both, no '='")

@@ -361,8 +361,11 @@ def _wrap(target: Any, name: str, tcp: tuple[int, ...], udp: tuple[int, ...], of
             f"{kind.__name__} is neither a function nor a VirtualService, nor a web application"
             " (name a function that runs it)"
         )
+
+    # A WSGI function takes two arguments, as a handler does, so it must be told from one first.
     if not udp and interface_of(target) is None and interfaces.is_likely_wsgi(target, has_port=bool(tcp)):
         target = interfaces.with_interface(target, "wsgi")
+
     interface = interface_of(target)
     if interface is not None or is_program(target, has_ports=bool(tcp or udp)):
         if udp or len(tcp) > 1:
@@ -370,6 +373,8 @@ def _wrap(target: Any, name: str, tcp: tuple[int, ...], udp: tuple[int, ...], of
             raise CannotRun(f"{what} takes no --udp, and at most one --tcp")
         if interface is not None:
             return AppService(target, name=name, port=port, offset=offset)
+
+        # A port suits only a factory, whose application juneau serves.
         if tcp and not apps.may_return(target):
             raise CannotRun("it opens its own ports (omit --tcp)")
         apps.import_lazy(target)

@@ -56,8 +56,11 @@ def find(
 
     `given` is the object as its author wrote it, and `made` is the object after mutation.
     """
+    # Isolation that the change removes. A Subnet without a setting falls back to that of its Vpc.
     inherited = objects.get(Vpc, made.spec.vpc) if isinstance(made, Subnet) else None
     yield from (Refusal(str(each)) for each in removals(made, old, inherited))
+
+    # Features whose fields must agree between objects.
     if isinstance(made, NATGateway | Vpc | Subnet):
         yield from nat_gateways.differing_lists(objects, made)
         yield from egress_addresses.warnings(objects, made)
@@ -68,6 +71,8 @@ def find(
     if isinstance(given, Vpc) and isinstance(old, Vpc):
         yield from vpc_storage_keys.warnings(given, old)
     yield from routed_subnets.warnings(objects, made, old)
+
+    # The rest by kind. What cannot change later gets its warning only at the creation.
     match given, made:
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
