@@ -376,3 +376,14 @@ def test_a_server_and_a_task_that_nothing_refers_to_survive_a_collection():
 
 
 # The model of the cluster
+
+
+def test_a_vpc_is_made_from_positional_arguments():
+    from ipaddress import IPv4Network
+
+    from juneau.model.cluster import Vpc
+
+    pool = (IPv4Network("10.79.0.0/24"),)
+    vpc = Vpc("blue", 2, "nat", True, pool, {}, True, "None", False, "first-uid")
+
+    assert (vpc.endpoint_pool, vpc.api_server, vpc.storage_key) == (pool, True, "first-uid")
