@@ -223,6 +223,77 @@ def test_a_failed_startup_is_tried_again():
         assert "Not Found" in net.run(get(), on=blue)
 
 
+def test_a_vpc_that_is_deleted_while_the_startup_fails_leaves_no_error():
+    failures = [ConnectionRefusedError(), ConnectionRefusedError()]
+
+    def create():
+        if failures:
+            raise failures.pop()
+        return FastAPI()
+
+    with ServiceNetwork(shop_of(create), may_raise=ConnectionRefusedError) as net:
+        net.pod("blue")
+        net.delete_vpc("blue")
+        net.run(asyncio.sleep(30))
+        green = net.pod("green")
+        assert "Not Found" in net.run(get(), on=green)
+
+
+def test_a_failed_start_is_not_tried_again_for_a_deleted_vpc():
+    attempts = []
+
+    class Shop(VpcService, app=FastAPI()):
+        async def start(self):
+            attempts.append(self.vpc.name)
+            raise ConnectionRefusedError
+
+    with ServiceNetwork(Shop, may_raise=ConnectionRefusedError) as net:
+        net.pod("blue")
+        net.delete_vpc("blue")
+        net.run(asyncio.sleep(60))
+    assert attempts == ["blue"]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_failed_startup_of_aiohttp_exits_each_cleanup_context_once(hangs):
+    open_pools = []
+    failures = [ConnectionRefusedError(), ConnectionRefusedError()]
+
+    class Pool:
+        def __init__(self, app):
+            self.app = app
+
+        async def __aenter__(self):
+            open_pools.append(self.app)
+
+        async def __aexit__(self, *error):
+            exits.append(self)
+            open_pools.remove(self.app)
+
+    async def connect(app):
+        if failures:
+            error = failures.pop()
+            await asyncio.sleep(100 if hangs else 0)
+            raise error
+
+    exits = []
+    app, api, admin = apps = [web.Application() for _ in range(3)]
+    for each in apps:
+        each.cleanup_ctx.append(Pool)
+    api.add_subapp("/admin", admin)
+    app.add_subapp("/api", api)
+    app.on_startup.append(connect)
+
+    class Shop(VpcService, app=app, start_timeout_s=5):
+        pass
+
+    with ServiceNetwork(Shop, may_raise=OSError) as net:
+        net.pod("blue")
+        net.run(asyncio.sleep(60))
+        assert open_pools == apps
+    assert len(exits) == len(set(exits)) == 9
+
+
 @each_interface
 def test_tls_and_websockets(create, server_cert, caplog):
     class Shop(Counting, app=create([])):

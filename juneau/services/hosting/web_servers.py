@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from contextvars import Context, copy_context
 from functools import cache, partial
@@ -168,6 +168,19 @@ def copy_aiohttp_server(server: web.Server, request_factory: Callable[..., web.B
 def store_in_request(request: web.BaseRequest, **values: object) -> None:
     """Like `request.update`, which would warn the application's author of our keys, because they are text."""
     request._state.update(values.items())
+
+
+def take_cleanup_contexts(app: web.Application) -> Iterator[Callable[[], Awaitable[object]]]:
+    """Yield a function for an aiohttp application and for each sub-application, the last started first. It
+    exits their entered `cleanup_ctx`, which the application itself then no longer does.
+    """
+    for subapp in reversed(app._subapps):
+        yield from take_cleanup_contexts(subapp)
+
+    taken = type(app.cleanup_ctx)()
+    taken._exits = app.cleanup_ctx._exits
+    app.cleanup_ctx._exits = []
+    yield partial(taken._on_cleanup, app)
 
 
 def detach_from_closed_loop(app: web.Application) -> None:

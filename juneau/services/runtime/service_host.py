@@ -296,10 +296,10 @@ class ServiceHost:
 
     @property
     def subnets(self) -> set[str]:
-        """The names of all Subnets in the cluster view, and of deleted ones that still have bindings or a
-        pending retry.
+        """The names of all Subnets in the cluster view, and of deleted ones that no update has covered yet.
+        A service that is starting or has failed has no binding there, but must still be stopped.
         """
-        return {*self._view.subnets, *self._running, *self._subnets_to_retry}
+        return {*self._view.subnets, *self._subnet_identities, *self._running, *self._subnets_to_retry}
 
     @property
     def failed(self) -> dict[int, str]:
