@@ -10,6 +10,7 @@ from itertools import combinations, count
 
 from tests.histories.model import addresses as at
 from tests.histories.model.config import DEFAULT
+from tests.histories.model.services import snat_cidr
 
 _VPCS = ["red", "blue", "green", "grey"]
 """Each has a namespace of its name."""
@@ -72,6 +73,9 @@ class Draw:
             self.put_service: 4,
             self.put_endpoint: 3,
             self.put_cluster_endpoint: 1,
+            self.serve_cluster_ip: 1.5,
+            self.route_subnet: 3,
+            self.unroute: 1,
             self.put_policy: 5,
             self.put_cluster_policy: 3,
             self.put_zone: 1,
@@ -103,6 +107,7 @@ class Draw:
             *(self.add_tenant, self.add_tenant, self.add_tenant, self.start_ordinary_pod),
             *(self.peer, self.attach, self.put_gateway, self.put_gateway, self.put_zone),
             *(self.put_endpoint, self.put_endpoint, self.put_endpoint, self.put_cluster_endpoint),
+            *(self.serve_cluster_ip, self.route_subnet, self.route_subnet),
         ):
             with suppress(_NoChoice):
                 yield from action()
@@ -126,6 +131,11 @@ class Draw:
 
     def _any(self, kind):
         return self._one(self._now.all(kind))
+
+    def _mostly_of_provider(self, kind):
+        objects = self._now.all(kind)
+        of_providers = [each for each in objects if snat_cidr(self._now, each.vpc)]
+        return self._one(objects + of_providers * 5)
 
     def _free_name(self, kind, names):
         return self._one(name for name in names if not self._now.get(kind, name))
@@ -229,6 +239,18 @@ class Draw:
         yield from self._delete_subnet(old.name)
         if self._chance(0.7):
             yield from self.add_subnet(cidr=old.spec["cidr"])
+
+    def route_subnet(self):
+        subnet = self._mostly_of_provider("Subnet")
+        ports = self._one([[at.PORT], [at.PORT], [at.PORT, at.SERVICE_PORT], [at.SERVICE_PORT], None])
+        yield self._edit("Subnet", subnet.name, clusterPorts=ports)
+
+        network = subnet.spec["cidr"].partition("/")[0]
+        around = [cidr for cidr in at.ROUTED_CIDRS if at.inside(network, cidr)]
+        yield ["set_routed_cidrs", sorted({*around, *self._now.spec("Routed", DEFAULT).get("cidrs", ())})]
+
+    def unroute(self):
+        yield ["set_routed_cidrs", self._some(self._any("Routed").spec["cidrs"])]
 
     def _delete_subnet(self, subnet):
         for name, sandbox in list(self._sandboxes.items()):
@@ -405,14 +427,24 @@ class Draw:
         yield self._endpoint(name, vpc, address, self._some([at.ENDPOINT_NAME]))
 
     def put_cluster_endpoint(self):
-        # In Vpc default, an endpoint would wait ten minutes for a freed address.
-        unused = at.CLUSTER_ENDPOINT_POOL.replace("0/24", str(next(self._cluster_endpoint_numbers)))
-        address = self._now.spec("VpcEndpoint", "cluster").get("address", unused)
+        address = self._now.spec("VpcEndpoint", "cluster").get("address", self._new_cluster_address())
         yield self._endpoint("cluster", DEFAULT, address, [])
 
-    def _endpoint(self, name, vpc, address, dns_names):
-        namespace, service = self._any("Service").name.split("/")
-        target = {"namespace": namespace, "name": service}
+    def serve_cluster_ip(self):
+        name = self._one(["served1", "served2"])
+        if not self._now.get("VpcEndpoint", name):
+            service = self._mostly_of_provider("Service")
+            yield self._endpoint(name, DEFAULT, self._new_cluster_address(), [], service)
+        if endpoint := self._now.get("VpcEndpoint", name):
+            yield self._edit("VpcEndpoint", name, serveClusterIP=not endpoint.spec.get("serveClusterIP"))
+
+    def _new_cluster_address(self):
+        # In Vpc default, an endpoint would wait ten minutes for a freed address.
+        return at.CLUSTER_ENDPOINT_POOL.replace("0/24", str(next(self._cluster_endpoint_numbers)))
+
+    def _endpoint(self, name, vpc, address, dns_names, service=None):
+        namespace, service_name = (service or self._any("Service")).name.split("/")
+        target = {"namespace": namespace, "name": service_name}
         return self._edit("VpcEndpoint", name, vpc=vpc, service=target, address=address, dnsNames=dns_names)
 
     def put_zone(self):
@@ -506,5 +538,5 @@ class Draw:
             yield ["put", kind, old.name, old.spec]
 
     def _deletable(self):
-        kinds = sorted(self._now.kinds.keys() - {"Pod", "Holder", "Vpc", "Subnet"})
+        kinds = sorted(self._now.kinds.keys() - {"Pod", "Holder", "Routed", "OldNode", "Vpc", "Subnet"})
         return self._one((kind, each) for kind in kinds for each in self._now.all(kind))

@@ -6,6 +6,7 @@ ARGUMENTS = {
     "put": ("kind", "name", "spec"),
     "delete": ("kind", "name"),
     "move_address": ("address", "node"),
+    "set_routed_cidrs": ("cidrs",),
     "start_pod": ("name", "subnet", "node", "app", "address"),
     "change_pod": ("name", "app", "state"),
     "stop_pod": ("name",),

@@ -83,3 +83,16 @@ def test_only_the_admin_tier_overrides_a_network_policy(example, tier, is_reache
         "ClusterNetworkPolicy", "a", {"tier": tier, "priority": 1, "subject": everybody, "ingress": rules}
     )
     assert bool(reached(example, "10.80.0.11")) == is_reached
+
+
+def test_cluster_ports_need_a_routed_range_and_open_nothing_for_other_vpcs(example):
+    example.add_vpc("blue", "10.81.0.0/24")
+    foreign = example.add_pod("blue", "10.81.0.10")
+    example.put("Vpc", "red", {"service": {"provider": {"natSourceSubnet": "red"}}})
+    example.put("Subnet", "red", {"vpc": "red", "cidr": "10.80.0.0/24", "clusterPorts": [at.PORT]})
+    assert reached(example, "10.80.0.11", sender="one") == []
+
+    example.put("Routed", "default", {"cidrs": ["10.80.0.0/16"]})
+    assert reached(example, "10.80.0.11", sender="one") == [example.server]
+    assert reached(example, "10.80.0.11", port=80, sender="one") == []
+    assert reached(example, "10.80.0.11", sender=foreign) == []

@@ -16,6 +16,7 @@ ANYWHERE = "0.0.0.0/0"
 
 # Few values, so that histories reuse them.
 SUBNET_CIDRS = [f"10.{number}.0.0/24" for number in range(80, 85)]
+ROUTED_CIDRS = ["10.80.0.0/16", "10.81.0.0/16", "10.82.0.0/15", "10.84.0.0/24"]
 CLUSTER_IPS = [f"10.96.0.{number}" for number in range(20, 26)]
 ENDPOINT_POOL = "10.90.0.0/28"
 ENDPOINT_ADDRESSES = ["10.90.0.2", "10.90.0.3"]

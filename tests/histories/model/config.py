@@ -19,7 +19,12 @@ class Grade(IntEnum):
 
 @dataclass(frozen=True, eq=False)
 class Object:
-    """A resource other than a Pod, or a `Holder`: the node that has an egress address."""
+    """A resource other than a Pod, or one of these:
+
+    Holder    the node that has an egress address
+    Routed    the `routedCIDRs` of Vpc default
+    OldNode   a node that runs the previous release
+    """
 
     name: str
     """With `NAMESPACE/` before it, if it has one."""

@@ -110,6 +110,10 @@ def _through_gateway(config, probe, pod, gateway):
         source = address
 
     routed = Grade.MUST
+    if _is_routed(config, probe.address):
+        if not config.get("OldNode", pod.node):
+            return
+        routed = Grade.MAY  # 0.7.0 sends it to the network outside
     if "allowedDomains" in gateway.spec:
         patterns = names.patterns_at_port(gateway.spec["allowedDomains"], probe.port)
         granting = names.granting_names(pod.vpc, patterns, probe.address)
@@ -207,15 +211,52 @@ def _from_address(config, probe, backend, via, source):
 def _from_cluster_network(config, probe, is_open, node, own_address):
     """Yield the Paths of an ordinary Pod, or of a process of the node."""
     if service := _dialled_service(config, probe, DEFAULT, "vpcEndpoint"):
-        only_on = node if service.spec.get("internalLocal") else None
-        source = services.snat_cidr(config, service.vpc)
-        for backend in services.backends(config, service, probe.protocol, is_open=is_open, only_on=only_on):
-            if not backend.is_ordinary:
-                yield _from_address(config, probe, backend, "vpcEndpoint of the cluster", source)
+        yield from _through_cluster_endpoint(config, probe, is_open, node, service)
+    elif opened := [*_to_cluster_port(config, probe), *_to_served_cluster_ip(config, probe, is_open, node)]:
+        for path in opened:  # 0.7.0 has neither
+            yield path._replace(route=Grade.MAY) if config.get("OldNode", node) else path
     elif at.node_at(probe.address) == node:
         yield from _to_node_port(config, probe, is_open, own_address, is_in_cluster=True)
     else:  # the rig's CNI plugin masquerades
         yield from _to_node_port(config, probe, is_open, at.NODES[node], is_in_cluster=True)
+
+
+def _through_cluster_endpoint(config, probe, is_open, node, service):
+    only_on = node if service.spec.get("internalLocal") else None
+    source = services.snat_cidr(config, service.vpc)
+    for backend in services.backends(config, service, probe.protocol, is_open=is_open, only_on=only_on):
+        if not backend.is_ordinary:
+            yield _from_address(config, probe, backend, "vpcEndpoint of the cluster", source)
+
+
+def _is_routed(config, address):
+    return inside(address, *config.spec("Routed", DEFAULT).get("cidrs", ()))
+
+
+def _to_cluster_port(config, probe):
+    if probe.protocol != "tcp" or not _is_routed(config, probe.address):
+        return
+    for pod in config.all("Pod"):
+        ports = config.spec("Subnet", pod.subnet).get("clusterPorts", ())
+        source = services.snat_cidr(config, pod.vpc)
+        if pod.address == probe.address and probe.port in ports and source:
+            yield _from_address(config, probe, pod, "clusterPorts", source)
+
+
+def _to_served_cluster_ip(config, probe, is_open, node):
+    service = services.service_with(config, "clusterIP", probe.address)
+    if (probe.port, probe.protocol) != (at.SERVICE_PORT, "tcp"):
+        return
+    if not services.may_call(config, DEFAULT, service, by_endpoint=True):
+        return
+
+    for endpoint in config.of_vpc("VpcEndpoint", DEFAULT):
+        # Open connections continue when the field is turned off.
+        is_served = endpoint.spec.get("serveClusterIP") or is_open
+        if is_served and services.service_of(config, endpoint) is service:
+            routed = Grade.MUST if endpoint.spec.get("serveClusterIP") else Grade.MAY
+            for path in _through_cluster_endpoint(config, probe, is_open, node, service):
+                yield path._replace(via="serveClusterIP", route=routed)
 
 
 def _to_node_port(config, probe, is_open, client, *, is_in_cluster=False):

@@ -77,6 +77,19 @@ class World:
             self._timeline.delete("Holder", address)
             self._cluster.move_address(address)
 
+    def set_routed_cidrs(self, cidrs):
+        async def write():
+            live = self._cluster.live("Vpc", DEFAULT)
+            changed = live.to_json()
+            changed["spec"]["routedCIDRs"] = cidrs
+            await self._store.update(type(live).model_validate(changed))
+
+        self._write(write)
+        if cidrs:
+            self._timeline.put("Routed", DEFAULT, {"cidrs": cidrs})
+        else:
+            self._timeline.delete("Routed", DEFAULT)
+
     def _write(self, write):
         """Like a user, repeat a refused write once the controller has caught up."""
         with suppress(StoreError):
@@ -203,6 +216,10 @@ class World:
         """As a DaemonSet with a surge does, start the new daemon, and then end the old one."""
         if node in self.faulty:
             raise Skipped("the node has a fault")
+        if release == "current":
+            self._timeline.delete("OldNode", node)
+        else:
+            self._timeline.put("OldNode", node, {})
         if self._cluster.releases[node] == release:
             return
 
@@ -254,6 +271,9 @@ class World:
             self.stop_pod(name)
         for address in self._timeline.now.names("Holder"):
             self.move_address(address, None)
+        self.set_routed_cidrs([])
+        for node in self._timeline.now.names("OldNode"):
+            self._timeline.delete("OldNode", node)
 
         def left():
             config = self._timeline.now
