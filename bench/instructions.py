@@ -36,6 +36,7 @@ WORKLOADS: Final[dict[str, Callable[[], workloads.Workload]]] = {
     "forwarded": workloads.DnsForwarded,
     "http": web.Aiohttp,
     "fastapi": web.FastApi,
+    "fastapi-app": web.FastApiAsApplication,
     "fastapi-gc": web.FastApiWithCollector,
     "asgi": web.Asgi,
     "asgi-close": web.AsgiClose,

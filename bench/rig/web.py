@@ -11,8 +11,8 @@ from typing import ClassVar
 
 from bench.handler import WEB_PORTS
 from bench.rig.workloads import Client, Exchanges, Workload
-from bench.web import Http
-from juneau.services import VirtualService
+from bench.web import Http, make_fastapi
+from juneau.services import VirtualService, VpcService, load_service
 from juneau.testing import packets
 
 
@@ -126,6 +126,21 @@ class FastApiWithCollector(FastApi):
     """So many requests are open at once that they reach Python's threshold for a garbage collection."""
 
     share, units, warm_up = 128, 8, 2
+
+
+class FastApiAsApplication(FastApi):
+    """A `VpcService` with the keyword `app`. A build that lacks the keyword runs the workload `FastApi`."""
+
+    def service(self) -> VirtualService:
+        port = WEB_PORTS[self.server]
+        if not hasattr(VpcService, "_juneau_app"):
+            return super().service()
+
+        class Hello(VpcService, app=make_fastapi()):
+            offset = 3
+            tcp_ports = (port,)
+
+        return load_service(Hello)
 
 
 class Asgi(Web):
