@@ -55,11 +55,11 @@ class MemoryLimit:
             with self._lock:
                 self._adjust()
 
-    def used_bytes(self) -> int:
+    def used_bytes(self, pid: int | str = "self") -> int:
         """Return how much memory counts towards the limit now. Raises OSError."""
-        with open("/proc/self/status", "rb", buffering=0) as file:
+        with open(f"/proc/{pid}/status", "rb", buffering=0) as file:
             status = dict(line.split(b":", 1) for line in file.read().splitlines())
-        data_bytes = int(status[b"VmData"].removesuffix(b"kB")) << 10
+        data_bytes = int(status.get(b"VmData", b"0").removesuffix(b"kB")) << 10  # a zombie has none
         stacks = int(status[b"Threads"]) - 1
         return max(data_bytes - stacks * self._unused_stack, 0)  # C code may choose smaller stacks
 

@@ -76,6 +76,10 @@ class Resource(StrEnum):
     FILES = "files"
 
 
+FULL: Final = {Resource.MEMORY: 0.98, Resource.THREADS: 0.99, Resource.FILES: 0.99}
+"""From this share of a limit on, calls are taken to fail even if nothing is logged."""
+
+
 class Usage(NamedTuple):
     resource: Resource
     used: int

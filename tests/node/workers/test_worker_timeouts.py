@@ -16,7 +16,9 @@ from unittest.mock import Mock
 import pytest
 
 from juneau.node.workers import cpu_aware_timeouts, heartbeat, messages
+from juneau.node.workers.daemon import service_process_handle
 from juneau.node.workers.daemon.service_process_handle import Connection, ProcessHandle
+from juneau.node.workers.worker_metrics import Resource, Usage
 from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
 
@@ -150,3 +152,17 @@ async def test_task_switches_delay_the_kill_of_a_busy_worker(monkeypatch, max_bu
     await heartbeat.watch("a", 0, 0, 10, events.append)
 
     assert (now, events) == (killed_after_s, ["worker.blocked", "worker.killed"])
+
+
+async def test_the_daemon_notices_a_worker_that_is_too_full_to_report(monkeypatch):
+    monkeypatch.setattr(service_process_handle, "_MEMORY_CHECK_S", 0)
+    with subprocess.Popen(["sleep", "600"]) as child:  # noqa: ASYNC220
+        try:
+            # Any process has more than this one page.
+            process = Mock(child=child, usage={Resource.MEMORY: Usage(Resource.MEMORY, 0, 4096)})
+            await asyncio.wait_for(ProcessHandle._watch_memory(process), WAIT_TIMEOUT_S)
+        finally:
+            child.kill()
+
+    assert process.exhausted.used >= 4096
+    process.owner.on_progress.assert_called_once_with(process)

@@ -21,7 +21,8 @@ from juneau.node.workers.daemon.cgroup import ControlGroup
 from juneau.node.workers.daemon.channel_to_worker import Session
 from juneau.node.workers.daemon.child_process import AdoptedProcess, ChildProcess
 from juneau.node.workers.daemon.service_starts import ServiceStarts
-from juneau.node.workers.worker_metrics import Counters, Resource, Usage, usage_from_json
+from juneau.node.workers.memory_limit import MemoryLimit
+from juneau.node.workers.worker_metrics import FULL, Counters, Resource, Usage, usage_from_json
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.tap import Tap
@@ -29,6 +30,9 @@ from juneau.services.limits import WORKER_STOP_S
 
 _EXIT_S: Final = 0.3
 _MOST_NAMES: Final = 256
+_MEMORY_CHECK_S: Final = 2.0
+_FULL_MEMORY_CHECKS: Final = 15
+"""They take longer than the worker's own checks, which first try a garbage collection."""
 
 Request: TypeAlias = Vip | ServiceSpec
 
@@ -142,6 +146,7 @@ class ProcessHandle:
         If this is cancelled, the daemon is exiting, and leaves the process to the next daemon.
         """
         watch = asyncio.create_task(self._watch(beat))
+        watch_memory = asyncio.create_task(self._watch_memory())
         relay = asyncio.create_task(
             nameservers.watch(lambda texts: self.session.write(("nameservers", texts)))
         )
@@ -149,6 +154,7 @@ class ProcessHandle:
             await self.session.listen()
         finally:
             watch.cancel()
+            watch_memory.cancel()
             relay.cancel()
             self.session.close()
         await asyncio.wait([self.child.ended], timeout=_EXIT_S)  # for its exit status
@@ -169,6 +175,29 @@ class ProcessHandle:
         )
         self.was_killed_as_blocked = True
         self.child.kill()
+
+    async def _watch_memory(self) -> None:
+        """Measure a worker's memory from outside. One that is full to the last byte cannot report that."""
+        full_checks = 0
+        while full_checks < _FULL_MEMORY_CHECKS:
+            await asyncio.sleep(_MEMORY_CHECK_S)
+            reported = self.usage.get(Resource.MEMORY)
+            if reported is None:
+                continue  # it is still loading, or has no limit
+            try:
+                used = MemoryLimit(reported.limit, most_threads=0).used_bytes(self.child.pid)
+            except OSError:
+                continue  # it has just exited
+
+            usage = reported._replace(used=used)
+            self.usage[Resource.MEMORY] = usage
+            if usage.share >= FULL[Resource.MEMORY]:
+                full_checks += 1
+            else:
+                full_checks = 0
+
+        self.exhausted = self.usage[Resource.MEMORY]
+        self.owner.on_progress(self)
 
     def _count(self, event: str) -> None:
         self.owner.counters[event] += 1

@@ -24,13 +24,11 @@ from juneau.base import forced_collections
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.messages import Report
 from juneau.node.workers.services import sandbox
-from juneau.node.workers.worker_metrics import NEAR_LIMIT, Resource, Usage
+from juneau.node.workers.worker_metrics import FULL, NEAR_LIMIT, Resource, Usage
 
 CHECK_EVERY_S: Final = 2.0
 CHECKS_TO_RECOVER: Final = 10
 """The time that a burst of load has to end."""
-_FULL: Final = {Resource.MEMORY: 0.98, Resource.THREADS: 0.99, Resource.FILES: 0.99}
-"""From this share of a limit on, calls are taken to fail even if nothing is logged."""
 _REPEATED_FAILURES: Final = 3
 _REMEMBERED_CHECKS: Final = 300
 _MAX_CHAINED_ERRORS: Final = 32
@@ -95,7 +93,7 @@ class ResourceMonitor:
             return
 
         self._watch_log()
-        failing_share = self._near_limit[resource] if has_logged_failure else _FULL[resource]
+        failing_share = self._near_limit[resource] if has_logged_failure else FULL[resource]
         has_failed = usage.share >= failing_share
         pressure.add(has_failed=has_failed)
 
