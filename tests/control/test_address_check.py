@@ -105,9 +105,20 @@ def test_an_update_can_neither_remove_nor_change_them():
     changed["metadata"]["annotations"][RECORD] = "0.0.0.0/0"
     assert CHECKING.ask(changed, stored) == (stored, [])
 
-    changed["spec"]["initContainers"][0]["image"] = "own"
+    changed["spec"]["initContainers"][0]["command"] = ["true"]
     with pytest.raises(AssertionError, match=f"init container {CHECK} cannot be changed"):
         CHECKING.ask(changed, stored)
+
+
+def test_an_update_that_rewrites_all_images_changes_all_but_the_checks():
+    stored, _ = CHECKING.ask(manifest({"name": "own"}))
+    mirrored = deepcopy(stored)
+    for container in mirrored["spec"]["initContainers"]:
+        container["image"] = "mirror.example/image"
+
+    pod, _ = CHECKING.ask(mirrored, stored)
+    assert pod["spec"]["initContainers"][0] == stored["spec"]["initContainers"][0]
+    assert pod["spec"]["initContainers"][1:] == mirrored["spec"]["initContainers"][1:]
 
 
 def test_an_update_gives_an_earlier_pod_neither():

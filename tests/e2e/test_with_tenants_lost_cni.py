@@ -89,8 +89,14 @@ def test_only_the_pod_outside_its_subnet_is_deleted_and_no_container_starts_ther
 
     # A tenant can remove neither the check nor the record.
     tenant.kubectl("annotate", HERE, "pod/outside", f"{RECORD}-")
-    with pytest.raises(RuntimeError, match="juneau-address-check cannot be changed"):
-        tenant.kubectl("set", "image", HERE, "pod/outside", "juneau-address-check=own")
+    spec = pods(tenant)["outside"]["spec"]
+    tenant.kubectl("set", "image", HERE, "pod/outside", "juneau-address-check=own")
+    assert pods(tenant)["outside"]["spec"] == spec
+
+    # The check would block a copy in the cluster network.
+    copy = json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "copy"}, "spec": spec})
+    create = "create", "-n=default", "--dry-run=server", "-o=json", "-f=-"
+    wait_until(lambda: "juneau-address-check" not in tenant.kubectl(*create, text=copy))  # it fails open
 
     # No webhook sees this write, so the Pod is then spared like one of an earlier release.
     without_record = json.dumps({"metadata": {"annotations": {RECORD: None}}})

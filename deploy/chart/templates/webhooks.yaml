@@ -105,6 +105,25 @@ webhooks:
     expression: "!('juneau.loutres.me/vpc' in object.metadata.?annotations.orValue({}))"
   - name: is-not-the-api-server
     expression: "!(object.metadata.name == 'kubernetes' && object.metadata.namespace == 'default')"
+# Removes the address check from a copy of a Pod in the cluster network, and sets its image back if a later webhook rewrites that
+# in an update. Only a webhook that has been called is called again, so this matches each update. No isolation rests on it, so it fails open.
+- name: checked-pods.juneau.loutres.me
+  clientConfig: *mutate
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 2
+  failurePolicy: Ignore
+  reinvocationPolicy: *again
+  rules:
+  - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE, UPDATE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  matchConditions:
+  - name: has-the-address-check
+    expression: object.spec.?initContainers.orValue([]).exists(each, each.?name.orValue('') == 'juneau-address-check')
+  - name: is-an-update-or-names-no-subnet
+    expression: oldObject != null || !('juneau.loutres.me/subnet' in object.metadata.?annotations.orValue({}))
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration

@@ -61,6 +61,30 @@ def with_container(spec: PodSpec, cidr: IPv4Network, image: str, earlier: Contai
     return spec.model_copy(update={"init_containers": [check, *spec.init_containers]})
 
 
+def has_other_image(pod: Pod, old: Pod) -> bool:
+    """Return whether an update from `old` to `pod` changes the check's image."""
+    given = container_of(pod.spec)
+    stored = container_of(old.spec)
+    return given is not None and stored is not None and given.image != stored.image
+
+
+def with_image_of(pod: Pod, old: Pod) -> Pod:
+    """Return `pod`, which is to replace `old`, with the image that the check has in `old`.
+
+    A webhook for a registry mirror may rewrite images in each update. A refusal would then keep even the
+    Pod's finalizers from being removed.
+    """
+    stored = container_of(old.spec)
+    if stored is None or not has_other_image(pod, old):
+        return pod
+
+    containers = [
+        container.model_copy(update={"image": stored.image}) if container.name == NAME else container
+        for container in pod.spec.init_containers
+    ]
+    return pod.model_copy(update={"spec": pod.spec.model_copy(update={"init_containers": containers})})
+
+
 def is_displaced(pod: Pod) -> bool:
     """Return whether a mutated Pod has a check that would not hold back all other containers."""
     check = container_of(pod.spec)

@@ -23,6 +23,7 @@ _M = TypeVar("_M", bound=BaseModel)
 
 def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installation) -> Pod:
     """Return `pod`, which is to replace `old`, with juneau's additions to `old`."""
+    pod = address_check.with_image_of(pod, old)
     subnet = pod_subnet_and_dns.subnet_of(objects, old)
     if subnet is None:
         return pod
@@ -47,7 +48,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
     first = list(map(restored, pod.spec.init_containers))
     added = (address_check.container_of(old.spec), pod_config_files.writer_of(old.spec))
     for container in filter(None, added):
-        # Its image may have changed, which the admission rules judge.
+        # It may have changed, which the admission rules and the API server judge.
         given = next((each for each in first if each.name == container.name), container)
         first = [each for each in first if each is not given]
         first.insert(old.spec.init_containers.index(container), given)
