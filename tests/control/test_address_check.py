@@ -116,9 +116,10 @@ def test_an_update_that_rewrites_all_images_changes_all_but_the_checks():
     for container in mirrored["spec"]["initContainers"]:
         container["image"] = "mirror.example/image"
 
-    pod, _ = CHECKING.ask(mirrored, stored)
+    pod, [warning] = CHECKING.ask(mirrored, stored)
     assert pod["spec"]["initContainers"][0] == stored["spec"]["initContainers"][0]
     assert pod["spec"]["initContainers"][1:] == mirrored["spec"]["initContainers"][1:]
+    assert f"{CHECK} keeps its image" in warning
 
 
 def test_an_update_gives_an_earlier_pod_neither():

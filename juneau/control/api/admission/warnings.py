@@ -27,7 +27,7 @@ from juneau.control.api.conversion.cluster_network_policies import cluster_polic
 from juneau.control.api.conversion.network_policies import shortfalls
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.allowlists import removals
-from juneau.control.api.mutation import probe_finder
+from juneau.control.api.mutation import address_check, probe_finder
 from juneau.control.api.mutation.pod_subnet_and_dns import subnet_of
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -79,6 +79,9 @@ def find(
             yield from _pod(objects, given, made)
             yield from copied_pod_warnings.traces(objects, given, made, installation)
             yield from caller_addresses.of_backend(objects, made, "it is")
+        case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(given, old):
+            cause = f"init container {address_check.NAME} keeps its image"
+            yield Refusal(cause, "new Pods get the one in the chart's value initImage")
         case Service(), Service():
             yield from _service(objects, given, made, old, installation)
         case _, ClusterNetworkPolicy():
