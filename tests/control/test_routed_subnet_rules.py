@@ -151,6 +151,7 @@ async def test_ports_that_stay_or_become_closed_cause_a_warning(embedded):
     [
         ("default", "clusterIP: 10.96.0.9, ports: [{port: 80}]", "is in the cluster network"),
         ("blue", "clusterIP: None", "has no ClusterIP"),
+        ("blue", "type: ExternalName, externalName: example.org", "has no ClusterIP"),
         ("blue", "clusterIP: 10.96.0.9, ports: [{port: 53, protocol: UDP}]", "has no TCP port"),
         (
             "blue",
@@ -163,3 +164,8 @@ async def test_a_cluster_ip_that_is_not_served_causes_a_warning(embedded, owner,
     await embedded.write(service("web", f"{{{spec}}}", owner))
     [warning] = warnings(embedded, endpoint())
     assert cause in warning
+
+
+async def test_a_cluster_ip_that_is_not_allocated_yet_causes_no_warning(embedded):
+    await embedded.write(service("web", vpc="blue"))
+    assert warnings(embedded, endpoint()) == []

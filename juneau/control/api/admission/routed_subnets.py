@@ -152,10 +152,12 @@ def unserved_cluster_ip(endpoint: VpcEndpoint, service: Service | None) -> Itera
     if not endpoint.spec.serve_cluster_ip or service is None:
         return
 
+    # `juneau validate` sees a Service before the API server allocates its ClusterIP.
+    awaits_cluster_ip = service.spec.type != "ExternalName" and not service.spec.cluster_ip
     start = f"spec.serveClusterIP has no effect, because {service}"
     if service.vpc == DEFAULT_VPC:
         yield Refusal(f"{start} is in the cluster network", "leave it out")
-    elif not service.has_cluster_ip:
+    elif not (service.has_cluster_ip or awaits_cluster_ip):
         yield Refusal(f"{start} has no ClusterIP", "list its ports in spec.clusterPorts of its Pods' Subnet")
     elif all(port.protocol != "TCP" for port in service.spec.ports):
         yield Refusal(f"{start} has no TCP port", "send UDP to the endpoint's address")
