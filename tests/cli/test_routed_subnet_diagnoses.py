@@ -2,6 +2,8 @@
 
 import pytest
 
+from juneau.cli.kubectl.cluster_client import ClusterError
+from juneau.cli.kubectl.trace import Trace
 from tests.cli.simulated_cluster import NODES, core, network, ours, pod, service, world
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -94,6 +96,25 @@ def test_trace_follows_a_served_cluster_ip(cluster):
 
     assert "only the TCP ports" in problem(cluster, "trace --from operator --to web:443/udp")
     assert "open only to ordinary Pods" in problem(cluster, "trace --from 198.51.100.2 --to 10.96.0.80:443")
+
+
+def test_trace_follows_the_names_of_a_headless_service(cluster):
+    addresses = {"db-0": "100.80.1.30", "db-1": "100.80.1.31"}
+    labels = {"app": "db"}
+    for name, address in addresses.items():
+        cluster.apply(pod(name, "db", address, labels=labels, spec={"hostname": name, "subdomain": "db"}))
+    cluster.apply(service("db", "blue", "None", selector=labels))
+
+    for name, domain in ("db-0", "db"), ("db-1", "db.default"), ("db-1", "db.default.svc.cluster.local."):
+        facts, problems = cluster.run(f"trace --from operator --to {name}.{domain}:8443")
+        assert problems == []
+        assert facts["address"] == [f"Service default/db is at {addresses[name]}:8443"]
+
+    assert "other addresses" in " ".join(
+        cluster.run("trace --from operator --to db:8443").facts["not traced"]
+    )
+    with pytest.raises(ClusterError, match="no ready endpoint with the hostname db-2"):
+        Trace(cluster, "operator").to("db-2.db:8443")
 
 
 def test_nodes_open_no_port_before_the_controller_has_checked_it(cluster):

@@ -141,21 +141,38 @@ class Trace:
                 return self._untraced(found)
             host = pod.status.pod_ip
         if not _ADDRESS.fullmatch(host):
-            service = trace_from_outside_vpc.find_service(cluster, host, self._namespace)
+            service, host, port = self._resolve_service(host, port)
             if service is None:
                 cause = f"no Pod or Service has the name {host}, and other names are resolved only in a Vpc"
                 return self._untraced(self._misplaced() or [Finding(cause, "give the address")])
-            if source:
-                host = trace_from_outside_vpc.from_pod(cluster, service)
-            else:
-                host, port = trace_from_outside_vpc.from_outside(cluster, service, port, self._node)
-            self.facts.append(("address", f"{service} is at {host}:{port}".rstrip(":")))
         self._node = self._node or self._entry_node(host, service)
         self.facts.append(("enters at", f"node {self._node}"))
         found = list(system_pod_checks.daemon(cluster, self._node))
         if found:
             return self._untraced(found)
         return self._ask(self._address, host, port)
+
+    def _resolve_service(self, host: str, port: str) -> tuple[Service | None, str, str]:
+        """Return the Service that `host` names for a client outside all Vpcs, and the address and port that
+        the client dials. Without such a Service, `host` and `port` are unchanged.
+        """
+        cluster = self._cluster
+        hostname = ""
+        service = trace_from_outside_vpc.find_service(cluster, host, self._namespace)
+        if service is None and self._sender:
+            hostname, service = trace_from_outside_vpc.find_hostname(cluster, host, self._namespace)
+        if service is None:
+            return None, host, port
+
+        others: list[str] = []
+        if self._sender:
+            host, *others = trace_from_outside_vpc.from_pod(cluster, service, hostname)
+        else:
+            host, port = trace_from_outside_vpc.from_outside(cluster, service, port, self._node)
+        self.facts.append(("address", f"{service} is at {host}:{port}".rstrip(":")))
+        if others:
+            self.facts.append((_NOT_TRACED, f"the name's other addresses, such as {others[0]}"))
+        return service, host, port
 
     def _entry_node(self, address: str, service: Service | None) -> str:
         """Return the name of the node that DNATs a packet sent to `address` from outside all Vpcs. That is

@@ -19,20 +19,33 @@ def find_service(cluster: Cluster, host: str, namespace: str) -> Service | None:
     return cluster.get(Service, name, rest[0] if rest else namespace)
 
 
-def from_pod(cluster: Cluster, service: Service) -> str:
-    """Return the address that the cluster DNS has for a Service: its ClusterIP, or else that of a ready
-    endpoint.
+def find_hostname(cluster: Cluster, host: str, namespace: str) -> tuple[str, Service | None]:
+    """Split a name such as `db-0.db` into a Pod's hostname and its headless Service, if there is one."""
+    hostname, _, rest = host.rstrip(".").partition(".")
+    service = find_service(cluster, rest, namespace) if rest else None
+    return hostname, service if service and service.spec.cluster_ip == "None" else None
 
-    Raise ClusterError if it has neither.
+
+def from_pod(cluster: Cluster, service: Service, hostname: str = "") -> list[str]:
+    """Return the addresses that the cluster DNS has for a Service: its ClusterIP, or else those of its ready
+    endpoints, or of those with this `hostname`.
+
+    Raise ClusterError if there is none.
     """
     if service.has_cluster_ip:
-        return service.spec.cluster_ip
-    for found in cluster.all(EndpointSlice, service.namespace):
-        if found.service != service.name or found.address_type != "IPv4":
-            continue
-        for each in found.endpoints or ():
-            if each.is_ready and each.addresses:
-                return each.addresses[0]
+        return [service.spec.cluster_ip]
+
+    addresses = [
+        each.addresses[0]
+        for found in cluster.all(EndpointSlice, service.namespace)
+        if found.service == service.name and found.address_type == "IPv4"
+        for each in found.endpoints or ()
+        if each.is_ready and each.addresses and hostname in ("", each.hostname)
+    ]
+    if addresses:
+        return addresses
+    if hostname:
+        raise ClusterError(f"{service} has no ready endpoint with the hostname {hostname} (describe it)")
     raise ClusterError(f"{service} has no ClusterIP and no ready endpoint (describe it)")
 
 
