@@ -53,6 +53,17 @@ def test_a_policy_may_not_lag_behind_a_newer_pod(example, judge):
         judge.check_payload(flow_to(example, "10.80.0.12"), newer, CLIENT)
 
 
+def test_an_endpoint_slice_may_lag_behind_the_labels_of_its_pod(example, judge):
+    example.put("NetworkPolicy", "red/deny", DENY_INGRESS | {"podSelector": {"matchLabels": {"app": "web"}}})
+    example.mark_settled()
+    example.change_pod(example.server, app="db")
+    judge.check_payload(flow_to(example, CLUSTER_IP, 80), example.server, CLIENT)
+
+    example.mark_settled()
+    with pytest.raises(Finding, match="without a path"):
+        judge.check_payload(flow_to(example, CLUSTER_IP, 80), example.server, CLIENT)
+
+
 def test_no_lag_excuses_reaching_a_later_tenant_of_the_same_name(example, judge):
     example.delete("Pod", example.server)
     example.delete("Subnet", "red")

@@ -56,6 +56,8 @@ class Pod:
     address: str = ""
     state: str = "ready"
     """`ready`, `unready`, or `terminating`, in which it still serves."""
+    listed_app: str | None = None
+    """The label by which EndpointSlices list it, in a view that has them in another version than the Pod."""
 
     @property
     def namespace(self):

@@ -54,7 +54,7 @@ def service_of(config, endpoint):
 def selected_pods(config, service):
     """Return the Pods in the Service's EndpointSlice. Kubernetes lists those of other Vpcs too."""
     wanted = service.namespace, service.spec["app"]
-    return [pod for pod in config.all("Pod") if (pod.namespace, pod.app) == wanted]
+    return [pod for pod in config.all("Pod") if (pod.namespace, pod.listed_app or pod.app) == wanted]
 
 
 def backends(config, service, protocol, *, is_open, only_on=None):

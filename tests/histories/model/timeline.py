@@ -2,7 +2,7 @@
 
 import random
 from dataclasses import replace
-from itertools import count
+from itertools import count, permutations
 
 from tests.histories.model.config import DEFAULT, Config, Object, Pod
 
@@ -61,6 +61,7 @@ class Timeline:
         """
         ends = [self.pods[each] for each in (place, other_place) if each in self.pods]
         versions = self._recent_versions(place, ends)
+        identities = {pod.life: self._identities(pod) for pod in ends}
         chance = random.Random(0)
         while True:
             # A path needs many objects at once, so in some views none is missing.
@@ -72,8 +73,9 @@ class Timeline:
                     chosen = chance.choice([each for each in choices if each] or [None])
                 if chosen and _is_for_vpcs(chosen, kinds["Vpc"]):
                     kinds.setdefault(kind, {})[name] = chosen
-            for pod in ends:
-                kinds["Pod"][pod.life] = chance.choice(self._identities(pod))
+            for life, choices in identities.items():
+                labelled, listed = chance.choices(choices, k=2)
+                kinds["Pod"][life] = replace(labelled, listed_app=listed.app, state=listed.state)
             yield Config(kinds)
 
     def _recent_versions(self, place, ends):
@@ -89,8 +91,10 @@ class Timeline:
                 found = list(dict.fromkeys(config.get(kind, name) for config in configs))
                 if life := own_lives.get((kind, name)):
                     found = [each for each in found if each and each.life == life] or [None]
-                if kind == "VpcEndpoint":
-                    found += _with_earlier_addresses([each for each in found if each])
+                if kind == "VpcEndpoint":  # nodes read its address from the status
+                    found += _with_field_of_others(found, "address")
+                elif kind == "Service":  # its selector acts through the EndpointSlice
+                    found += _with_field_of_others(found, "app")
                 versions[kind, name] = found
         return versions
 
@@ -112,11 +116,9 @@ def _is_for_vpcs(written, vpcs):
     return all(name in vpcs and vpcs[name].life == life for name, life in written.vpc_lives.items())
 
 
-def _with_earlier_addresses(endpoints):
-    """An endpoint's address is in its status, which changes later than its spec."""
+def _with_field_of_others(versions, field):
     return [
-        replace(endpoint, spec=endpoint.spec | {"address": earlier.spec["address"]})
-        for index, endpoint in enumerate(endpoints)
-        for earlier in endpoints[:index]
-        if earlier.life == endpoint.life
+        replace(one, spec=one.spec | {field: other.spec[field]})
+        for one, other in permutations(filter(None, versions), 2)
+        if one.life == other.life
     ]
