@@ -171,7 +171,10 @@ def _to_own_backend(config, probe, pod, via, backend):
 
 def _to_ordinary_backend(config, probe, pod, via, backend):
     source = at.NODE_BRIDGES[pod.node] if backend.node == pod.node else at.NODES[pod.node]
-    egress = _egress_to_other_vpc(config, pod, Peer(backend.address, PORT, probe.protocol, backend))
+    server = Peer(backend.address, PORT, probe.protocol, backend)
+    if via == "vpcEndpoint":
+        server = server._replace(before_dnat=(probe.address, probe.port))
+    egress = _egress_to_other_vpc(config, pod, server)
     return Path(backend.life, f"{via} to the cluster", source, egress=egress)
 
 

@@ -3,13 +3,14 @@
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from tests.histories.model.addresses import inside
+from tests.histories.model.addresses import ANYWHERE, inside
 from tests.histories.model.config import Grade, Pod
 from tests.histories.model.names import granting_names
 
 KUBE_DNS = SimpleNamespace(namespace="kube-system", labels={"k8s-app": "kube-dns"}, is_ordinary=False)
 """What selectors see of a Subnet's DNS service."""
 _PEERS = {"ingress": "from", "egress": "to"}
+_ALL_PEERS = [{"ipBlock": {"cidr": ANYWHERE}}, {"podSelector": {}, "namespaceSelector": {}}]
 _FINAL_ACTIONS = {"Accept": Grade.MUST, "Deny": Grade.NEVER, "Uncertain": Grade.MAY}
 
 
@@ -106,13 +107,7 @@ def _rule_allows(rule, pod, direction, peer):
     has_port = _has_port(rule, peer.port, peer.protocol)
     has_block_port = _has_port(rule, block_port, peer.protocol)
 
-    if _PEERS[direction] not in rule:
-        if has_port:
-            return Grade.MUST
-        # The manual leaves open whether a rule without peers also counts as an ipBlock.
-        return Grade.MAY if has_block_port else Grade.NEVER
-
-    for written in rule[_PEERS[direction]]:
+    for written in rule.get(_PEERS[direction], _ALL_PEERS):
         if block := written.get("ipBlock"):
             is_excepted = inside(block_address, *block.get("except", ()))
             matches = has_block_port and inside(block_address, block["cidr"]) and not is_excepted
