@@ -10,7 +10,7 @@ from tests.histories.model.names import granting_names
 KUBE_DNS = SimpleNamespace(namespace="kube-system", labels={"k8s-app": "kube-dns"}, is_ordinary=False)
 """What selectors see of a Subnet's DNS service."""
 _PEERS = {"ingress": "from", "egress": "to"}
-_ALL_PEERS = [{"ipBlock": {"cidr": ANYWHERE}}, {"podSelector": {}, "namespaceSelector": {}}]
+_ALL_PEERS = [{"ipBlock": {"cidr": ANYWHERE}}]
 _FINAL_ACTIONS = {"Accept": Grade.MUST, "Deny": Grade.NEVER, "Uncertain": Grade.MAY}
 
 
