@@ -292,6 +292,9 @@ def test_a_pod_may_always_reach_itself(scene: Scene) -> None:
         ("{ipBlock: {cidr: 10.80.0.11/32}}", "[]", "policy_egress"),
         (f"{{ipBlock: {{cidr: {ENDPOINT}/32}}}}", "[{port: 443}]", "to_backend"),
         ("{podSelector: {matchLabels: {app: provider}}}", "[{port: 80}]", "to_backend"),
+        # A rule without peers is an ipBlock, so it sees the endpoint's port.
+        ("", "[{port: 443}]", "to_backend"),
+        ("", "[{port: 80}]", "policy_egress"),
     ],
 )
 def test_a_backend_in_another_vpc_is_not_the_pod_with_its_address(
