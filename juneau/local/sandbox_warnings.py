@@ -117,14 +117,18 @@ class SandboxWarnings:
     async def watch_loop(self) -> None:
         """Run until cancelled, and warn, with the file and line, when code blocks the event loop for long."""
         threading.Thread(target=self._watch, args=(threading.get_ident(),), daemon=True).start()
-        while True:
-            self._beat = time.monotonic()
-            await asyncio.sleep(BEAT_S)
+        try:
+            while True:
+                self._beat = time.monotonic()
+                await asyncio.sleep(BEAT_S)
+        finally:
+            self._beat = None  # or a slow shutdown would look like a blocked event loop
 
     def _watch(self, thread: int) -> None:
         while True:
             time.sleep(BEAT_S)
-            if self._beat is not None and time.monotonic() - self._beat > 2 * BLOCKED_S:
+            beat = self._beat  # the event loop's thread may reset it
+            if beat is not None and time.monotonic() - beat > 2 * BLOCKED_S:
                 self._beat = None
                 stack = traceback.extract_stack(sys._current_frames().get(thread))
                 is_waiting = Path(stack[-1].filename).name == "selectors.py" and stack[-2].name == "_run_once"

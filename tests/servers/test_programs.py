@@ -352,6 +352,29 @@ def test_local_state_lasts_and_what_a_worker_forbids_gets_a_warning(tmp_path):
     ]
 
 
+LASTING_THREAD = """
+import asyncio, threading, time
+from juneau.services import VpcService
+
+class Slow(VpcService):
+    tcp_ports = (80,)
+
+    async def handle_tcp(self, reader, writer):
+        pass
+
+    async def stop(self):
+        threading.Thread(target=time.sleep, args=(60,)).start()
+        await asyncio.sleep(1.5)
+"""
+
+
+def test_waiting_for_a_thread_at_exit_is_no_blocked_event_loop(tmp_path):
+    (tmp_path / "app.py").write_text(LASTING_THREAD)
+    done = serve("app.py:Slow", "--exec", "true", cwd=tmp_path, XDG_STATE_HOME=str(tmp_path))
+    assert done.returncode == 0
+    assert "cannot block" not in done.stderr
+
+
 def wsgi_exchange(view, request):
     """Send a request and leave. Return the first bytes of the response."""
     from flask import Flask
