@@ -167,6 +167,24 @@ def test_the_lifespan_lasts_from_the_first_vpc_to_the_end_of_the_worker(create):
     assert events == ["open", "startup", "stop blue", "stop green", "shutdown", "close"]
 
 
+@each_async_interface
+def test_two_classes_with_one_application_get_a_shutdown_for_each_startup(create, caplog):
+    events = []
+
+    class Shop(Counting, app=create(events)):
+        offset = 5
+
+    class Outlet(Shop):
+        offset = 6
+
+    with ServiceNetwork(Shop, Outlet) as net:
+        ann = net.pod("blue", name="ann")
+        assert net.run(get(), on=ann) == "blue ann 1"
+        assert net.run(get(origin="http://outlet:8000"), on=ann) == "blue ann 1"
+    assert events == ["startup", "startup", "shutdown", "shutdown"]
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
 @each_interface
 def test_one_object_serves_many_tests_and_nodes_and_a_crashed_node(create):
     shop = shop_of(create([]))

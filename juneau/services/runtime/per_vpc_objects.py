@@ -254,6 +254,10 @@ class SharedMembers(ForWorker):
         self._objects.shared_values = {}
         self._objects.shared_scope = None
         self._objects.make_site = None
+        if self._objects.has_app and not has_failed:
+            # The worker stops, and cancels all tasks after its last service. Another class may have the same
+            # application, and then this lifespan's task still waits for its shutdown: see `lifespans`.
+            return
         await self.leftovers.free_all(has_failed=has_failed)
 
     def why_slow(self) -> str:
