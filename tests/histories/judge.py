@@ -222,7 +222,7 @@ class Judge:
         return None
 
     def _excuse_for(self, flow):
-        client = self._pod_in_subnet(flow.probe.sender)
+        client = self._timeline.pods.get(flow.probe.sender)
         if client is None:
             return None
         if self._meets_fault_of_previous_release(flow, client):

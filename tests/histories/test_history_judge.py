@@ -99,6 +99,20 @@ def test_allowed_traffic_must_pass(example, judge):
     assert judge.probe_difference(flow, tick=2) == "allowed traffic fails"
 
 
+@pytest.mark.parametrize(("old_node", "is_excused"), [("one", True), ("two", False)])
+def test_the_previous_release_excuses_only_the_readers_on_its_node(example, judge, old_node, is_excused):
+    example.put("Vpc", "red", {"service": {"provider": {"natSourceSubnet": "red"}}})
+    service = {"namespace": "red", "name": "web"}
+    example.put("VpcEndpoint", "web", {"vpc": "default", "service": service, "address": "10.79.0.2"})
+    example.client = example.add_pod("default", "10.244.1.2")
+    example.mark_settled()
+    flow = flow_to(example, "10.79.0.2", 80, role="reading")
+
+    example.change_pod(example.server, app="db")
+    judge.previous_release_nodes = {old_node}
+    assert (judge.held_difference(flow, tick=2, healed_tick=2) is None) == is_excused
+
+
 def test_the_reader_of_a_removed_backend_must_be_reset(example, judge):
     flow = flow_to(example, CLUSTER_IP, 80, role="reading")
     example.change_pod(example.server, app="db")
