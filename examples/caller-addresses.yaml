@@ -102,6 +102,7 @@ data:
         location / {
           auth_request /caller;
           auth_request_set $vpc $upstream_http_juneau_vpc;
+          auth_request_set $storage_key $upstream_http_juneau_storage_key;
           auth_request_set $namespace $upstream_http_juneau_namespace;
           auth_request_set $pod $upstream_http_juneau_pod;
           auth_request_set $pod_uid $upstream_http_juneau_pod_uid;
@@ -111,6 +112,7 @@ data:
           auth_request_set $labels_omitted $upstream_http_juneau_labels_omitted;
           # Set them all: nginx passes on a client's own header of any other name.
           proxy_set_header Juneau-Vpc $vpc;
+          proxy_set_header Juneau-Storage-Key $storage_key;
           proxy_set_header Juneau-Namespace $namespace;
           proxy_set_header Juneau-Pod $pod;
           proxy_set_header Juneau-Pod-Uid $pod_uid;
