@@ -51,8 +51,11 @@ def old_modules():
 
 @cache
 def code():
-    """Return the source without what it quotes. Counters and attributes look like names in modules."""
-    return DOTTED.sub("", "".join(path.read_text() for path in SOURCES))
+    """Return the source without what it quotes. Counters, attributes and the chart's values look like names
+    in modules.
+    """
+    templates = (ROOT / "deploy/chart/templates").iterdir()
+    return DOTTED.sub("", "".join(path.read_text() for path in (*SOURCES, *templates)))
 
 
 def exists(name):

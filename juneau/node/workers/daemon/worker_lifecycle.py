@@ -50,7 +50,7 @@ from juneau.node.workers.daemon.worker_state import WorkerState, version_of
 from juneau.node.workers.messages import WorkerConfig
 from juneau.node.workers.reload import DRAIN_S
 from juneau.node.workers.settings import normalized
-from juneau.node.workers.worker_metrics import MALFORMED, NEAR_LIMIT, Counters, counters_of, sum_of
+from juneau.node.workers.worker_metrics import MALFORMED, NEAR_LIMIT, Counters, Resource, counters_of, sum_of
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap, kernel_drops
@@ -62,6 +62,12 @@ from juneau.services.runtime.service_host import NOT_READY
 
 log = logging.getLogger(__name__)
 
+_EXHAUSTED: Final = {
+    Resource.MEMORY: "worker.out_of_memory",
+    Resource.THREADS: "worker.out_of_threads",
+    Resource.FILES: "worker.out_of_files",
+}
+"""The counter of the restarts at each limit."""
 IN_FLIGHT_S: Final = 5.0
 """A replaced process stays for at least this many seconds, to answer the datagrams that it has received."""
 _POLL_S: Final = 0.25
@@ -106,7 +112,7 @@ class Worker:
         self.profile = config.profile
         self.counters: Counter[str] = Counter()
         """The counts of the events `worker.restarts`, `worker.blocked`, `worker.killed`,
-        `worker.out_of_RESOURCE` and `worker.refused_addresses`, across all processes of this worker.
+        those of `_EXHAUSTED` and `worker.refused_addresses`, across all processes of this worker.
         """
         self.problem = ""
         """Why a new process has failed before it served, or "". It stays set during further attempts, until a
@@ -670,12 +676,12 @@ class Worker:
     def _record_exit(self, process: ProcessHandle, status: int | None) -> str:
         """Count the end of a process if a limit has caused it, and return how it has ended, for the log."""
         if process.exhausted is not None:
-            self.counters[f"worker.out_of_{process.exhausted.resource}"] += 1
+            self.counters[_EXHAUSTED[process.exhausted.resource]] += 1
             return f"stayed at its limit, with {process.exhausted}"
 
         is_killed_by_others = status == -signal.SIGKILL and not process.was_killed_as_blocked
         if is_killed_by_others and process.cgroup is not None and process.cgroup.has_oom_killed:
-            self.counters["worker.out_of_memory"] += 1
+            self.counters[_EXHAUSTED[Resource.MEMORY]] += 1
             limit_mib = self._config.sandbox.memory_bytes >> 20
             return f"was OOM-killed, with a limit of {limit_mib} MiB of memory (see serviceMemoryMiB)"
 
