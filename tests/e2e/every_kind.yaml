@@ -18,6 +18,8 @@ metadata:
 spec:
   service: {consume: true}
   endpointPool: {cidrs: [10.82.255.0/28]}
+  bandwidth: {ingress: 200M, egress: 100M}
+  egressAddresses: [198.51.100.50]
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Subnet
@@ -101,7 +103,7 @@ spec:
 apiVersion: juneau.loutres.me/v1alpha1
 kind: NATGateway
 metadata: {name: bank}
-spec: {vpc: bank, allowedPrivateCIDRs: [192.0.2.0/24], allowedDomains: [example.org, "*.example.net"]}
+spec: {vpc: bank, egressAddress: 198.51.100.50, allowedPrivateCIDRs: [192.0.2.0/24], allowedDomains: [example.org, "*.example.net"]}
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: RouteTable
