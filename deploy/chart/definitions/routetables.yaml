@@ -234,6 +234,11 @@ spec:
                   type: object
                 maxItems: 4096
                 type: array
+              vpcUID:
+                description: The uid of the Vpc, so that no node uses the RouteTable with another Vpc of that name.
+                  Empty in the cluster network.
+                maxLength: 253
+                type: string
             type: object
         required:
         - metadata

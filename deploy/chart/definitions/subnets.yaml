@@ -302,6 +302,11 @@ spec:
                 - used
                 - free
                 type: object
+              vpcUID:
+                description: The uid of the Vpc, so that no node uses the Subnet with another Vpc of that name.
+                  Empty in the cluster network.
+                maxLength: 253
+                type: string
             type: object
         required:
         - metadata

@@ -33,6 +33,7 @@ from juneau.control.api.resources.meta import ALLOCATED
 from juneau.control.api.resources.vpc import CALLER_RANGE
 from juneau.control.store.informer import Informer
 from juneau.control.store.interface import AlreadyExists, Conflict, NotFound, Store, StoreError
+from juneau.model.cluster import DEFAULT_VPC
 
 log = logging.getLogger(__name__)
 
@@ -252,6 +253,21 @@ class Controller(Generic[R]):
             resource = await self.store.apply_status(changed, self.manager)
             self.learn(resource)
         return resource
+
+    async def report_with_vpc_uid(self, resource: R, vpc: str, *conditions: Condition, **fields: Any) -> R:
+        """Like `report`, and also write the uid of the Vpc named `vpc` into `status.vpcUID`. While that Vpc
+        is missing, the earlier uid stays.
+        """
+        found = self.objects.at(Key("Vpc", vpc))
+        if found is not None and vpc != DEFAULT_VPC:  # the cluster network never goes to another tenant
+            try:
+                return await self.report(resource, *conditions, vpc_uid=found.metadata.uid, **fields)
+            except StoreError as error:
+                if ".status.vpcUID" not in str(error):
+                    raise
+                log.warning("%s: the CRD lacks status.vpcUID (update the CRDs)", resource)
+                fields["vpc_uid"] = ""
+        return await self.report(resource, *conditions, **fields)
 
     async def record(self, key: Key, addresses: str) -> None:
         """Write the text `addresses` into the annotation `juneau.loutres.me/allocated` of the object `key`,

@@ -119,7 +119,12 @@ class RouteTableController(Controller[RouteTable]):
             return
         routes = await self._routes(table, vpc)
         state = ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim))
-        await self.report(table, state, _summary(routes), table_id=table_id, routes=routes)
+        states = state, _summary(routes)
+        if any(owner.kind == "Vpc" for owner in table.owners) and not table.is_owned_by(vpc):
+            # The main table of an earlier Vpc of this name keeps that Vpc's uid until it is deleted.
+            await self.report(table, *states, table_id=table_id, routes=routes)
+        else:
+            await self.report_with_vpc_uid(table, vpc.name, *states, table_id=table_id, routes=routes)
 
     async def _routes(self, table: RouteTable, vpc: Vpc) -> tuple[ResolvedRoute, ...]:
         """Return the routes for the table's status. A route of `spec.routes` is left out if an active

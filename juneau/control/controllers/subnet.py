@@ -147,7 +147,7 @@ class SubnetController(Controller[Subnet]):
             states.append(self._routed_condition(subnet))
         elif subnet.status.condition(ROUTED):  # `report` keeps a condition that it is not given
             fields["conditions"] = tuple(each for each in subnet.status.conditions if each.type != ROUTED)
-        await self.report(subnet, *states, **fields)
+        await self.report_with_vpc_uid(subnet, subnet.spec.vpc, *states, **fields)
 
     def _routed_condition(self, subnet: Subnet) -> Condition:
         def can_have_pods(found: OwnedCidr) -> bool:

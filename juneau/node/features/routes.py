@@ -9,6 +9,7 @@ from pydantic.alias_generators import to_snake
 
 from juneau.control.api import resources as res
 from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT
+from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import unknown_values
 from juneau.control.api.resources.routing_and_peering import VIA_TYPES
 from juneau.model.cluster import (
@@ -26,6 +27,7 @@ from juneau.node.features.causes.explain_route_lookup import obstacle, service_r
 from juneau.node.features.causes.explain_service_failure import denied, key_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
+from juneau.node.features.vpc_identity import lacks_its_vpc
 from juneau.packetplane import (
     RouteEntry,
     RouteType,
@@ -48,8 +50,8 @@ destination Vpc has no return route, because a node does not program Vpcs that h
 """
 
 
-def _route_table(table: res.RouteTable, *_: object) -> RouteTable | None:
-    if not table.status.table_id:
+def _route_table(table: res.RouteTable, objects: Objects, view: ClusterView) -> RouteTable | None:
+    if not table.status.table_id or lacks_its_vpc(table, objects, view):
         return None
     routes = (_route(route) for route in table.status.routes if route.via.type != "connected")
     return RouteTable(table.name, table.spec.vpc, table.status.table_id, tuple(routes))

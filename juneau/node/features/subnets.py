@@ -23,6 +23,7 @@ from juneau.model.ids import Vip
 from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.tracked_lookup import Lookup
+from juneau.node.features.vpc_identity import lacks_its_vpc
 from juneau.packetplane import (
     PlaneError,
     SubnetEntry,
@@ -32,10 +33,10 @@ from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.types import HOST_NAT_SOURCE
 
 
-def _subnet(subnet: res.Subnet, _: Objects, view: ClusterView) -> Subnet | None:
+def _subnet(subnet: res.Subnet, objects: Objects, view: ClusterView) -> Subnet | None:
     status = subnet.status
     cidr = subnet.spec.cidr
-    if not status.vni:
+    if not status.vni or lacks_its_vpc(subnet, objects, view):
         return None
     cluster_dns = addressing.cluster_dns(view.service_cidr) if view.service_cidr else None
     return Subnet(

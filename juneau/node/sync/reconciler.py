@@ -47,6 +47,7 @@ from juneau.model.pod_identity import PodIdentity, RevokedPod
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.node.features.base import is_outdated
 from juneau.node.features.registry import KINDS
+from juneau.node.features.routes import TABLES_BY_VPC
 from juneau.node.linux.rule_keeper import Check
 from juneau.node.node import Node
 from juneau.node.sync import applied_state, view_builder, watch_scope
@@ -437,8 +438,21 @@ class NodeReconciler:
 
         if key.kind == NetworkEndpoint.__name__:
             await self._connect(key, resource)
+        elif key.kind == res.Vpc.__name__:
+            await self._update_vpc(key, resource)
         else:
             await self._update_view(key, resource)
+
+    async def _update_vpc(self, key: Key, vpc: Resource | None) -> None:
+        """Apply a Vpc. If it comes, goes or is replaced, queue the objects that name it by its uid."""
+        applied = self._node.view.vpcs.get(key.name)
+        try:
+            await self._update_view(key, vpc)
+        finally:  # the view has the Vpc even if a map is full
+            if applied is None or vpc is None or applied.uid != vpc.metadata.uid:
+                for kind in (res.RouteTable, res.Subnet):
+                    for each in self._informer.objects.referring(kind, key):
+                        self._queue.add(each.key)
 
     async def _update_view(self, key: Key, resource: Resource | None) -> None:
         """Convert the API resource `key` into the node's model objects, and add, replace or remove those.
@@ -489,6 +503,14 @@ class NodeReconciler:
             raise errors[0]
 
     async def _put(self, item: Named, source: Resource) -> None:
+        view = self._node.view
+        if isinstance(item, Vpc) and item.name not in view.vpcs:
+            # These may belong to an earlier Vpc of this name. `_update_vpc` queues them again.
+            for subnet in list(view.subnets_by_vpc.get(item.name, {}).values()):
+                await self._remove(subnet)
+            for table in list(view[TABLES_BY_VPC].get(item.name, {}).values()):
+                await self._remove(table)
+
         async with self._id_lock(item):
             has_id = await self._free_id(item, source)
             if has_id and not self._is_gone(source):

@@ -31,7 +31,8 @@ async def fill(empty: ClusterView, objects: Objects) -> None:
 def fill_in_steps(found: ClusterView, objects: Objects) -> Steps[None]:
     """Add all objects to the view `found`, one in each step. An object that raises an error is skipped."""
     found.namespaces = namespaces(objects)
-    for kind in registry.KINDS:
+    # Vpcs come first, because a Subnet or RouteTable is left out while the view lacks its Vpc.
+    for kind in sorted(registry.KINDS, key=lambda kind: kind.resource is not res.Vpc):
         for resource in objects.all(kind.resource):
             try:
                 made = kind.make(resource, objects, found)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from juneau.control.api import resources as res
+from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import Attachment
 from juneau.node.features import nat_gateway_allowlists, routes, transit
 from juneau.node.features.causes import Cause, Reason
@@ -27,7 +28,8 @@ def view_with(via, state, message="", *items):
     route = {"dst": CIDR, "via": via, "state": state, "message": message}
     stored = {"metadata": {"name": "guest"}, "spec": {"vpc": "guest"}}
     stored["status"] = {"tableID": TABLES[2].table_id, "routes": [route]}
-    return view_of(CLIENT, routes._route_table(res.RouteTable.model_validate(stored)), *items)
+    table = routes._route_table(res.RouteTable.model_validate(stored), Objects(), view_of())
+    return view_of(CLIENT, table, *items)
 
 
 def cause_of_gateway(view):

@@ -17,14 +17,14 @@ from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Refused
-from juneau.model.cluster import Vpc
+from juneau.model.cluster import RouteTable, Subnet, Vpc
 from juneau.model.ids import Mac
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler, _NotYet
 from juneau.packetplane import Nic, ReturnPath
 from juneau.services import VirtualService, VpcService
 from juneau.testing import packets
-from tests.manifest_text import service, subnet, vpc
+from tests.manifest_text import ours, service, subnet, vpc
 from tests.node.recording_plane import RecordingPlane
 from tests.waiting import until
 
@@ -89,6 +89,8 @@ class World:
         self.seen = []
         self.node = Node(RecordingPlane(), [PerVpc(self.seen), Sweeping(self.seen)])
         self.reconciler = NodeReconciler(self.lagging, self.node, "here")
+        self.writes_uids = False
+        """Whether Subnets get `status.vpcUID`, which a controller of 0.7.0 does not write."""
         self.live = {}
         """By name: the id, the uid, and how many calls its Pod has made."""
         self.held = set()
@@ -124,7 +126,7 @@ class World:
             await self.store.delete(res.Vpc, other)
             del self.live[other]
         uid = await self.create(vpc(name), vpc_id=number)
-        await self.create(subnet(name, name), vni=number)
+        await self.create(subnet(name, name), vni=number, vpc_uid=uid if self.writes_uids else "")
         self.live[name] = [number, uid.encode(), 0]
 
     async def connect(self, name):
@@ -208,14 +210,15 @@ BOTH = {res.Vpc, res.Subnet}
 
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
-@given(st.lists(steps, max_size=12), st.integers(0, 1000))
-@example([("lag", BOTH), ("replace", "blue", 2)], 0)
-@example([("lag", BOTH), ("replace", "red", 2)], 0)
-@example([("hold", "blue"), ("replace", "red", 2), ("run", 200), ("call", "red")], 0)
-@example([("lag", {res.Vpc}), ("replace", "blue", 2), ("run", 200), ("call", "blue")], 0)
-def test_no_vpc_sees_the_state_of_another(plan, seed):
+@given(st.lists(steps, max_size=12), st.integers(0, 1000), st.booleans())
+@example([("lag", BOTH), ("replace", "blue", 2)], 0, False)
+@example([("lag", BOTH), ("replace", "red", 2)], 0, False)
+@example([("hold", "blue"), ("replace", "red", 2), ("run", 200), ("call", "red")], 0, False)
+@example([("lag", {res.Vpc}), ("replace", "blue", 2), ("run", 200), ("call", "blue")], 0, False)
+def test_no_vpc_sees_the_state_of_another(plan, seed, writes_uids):
     async def main():
         async with running() as world:
+            world.writes_uids = writes_uids
             await world.replace("blue", 2)
             await world.catch_up()
             assert await world.call("blue")
@@ -360,3 +363,58 @@ async def test_a_new_pod_is_not_connected_to_the_predecessor_of_its_subnet(may_g
         with pytest.raises(_NotYet, match="Subnet blue was created again"):
             await world.reconciler._connect(res.Key("NetworkEndpoint", "pod"), endpoint)
         assert world.node.plane.nics == ()
+
+
+async def create_blue(world, number):
+    """Create a Vpc, a Subnet and a RouteTable, which all have the id `number`."""
+    uid = await world.create(vpc("blue"), vpc_id=number)
+    await world.create(subnet("blue", "blue"), vni=number, vpc_uid=uid)
+    await world.create(ours("RouteTable", "blue", "{vpc: blue}"), table_id=number, vpc_uid=uid)
+
+
+def ids_of_blue(world):
+    fields = {Vpc: "vpc_id", Subnet: "vni", RouteTable: "table_id"}
+    return [getattr(world.node.view.all(kind).get("blue"), field, None) for kind, field in fields.items()]
+
+
+@pytest.mark.parametrize(
+    ("lagging", "ids"),
+    [(res.Vpc, [2, None, None]), (res.Subnet, [3, None, 3]), (res.RouteTable, [3, 3, None])],
+)
+async def test_objects_of_two_vpcs_with_one_name_are_never_combined(lagging, ids):
+    async with running() as world:
+        await create_blue(world, 2)
+        await world.catch_up()
+        put = world.node.put
+        states = []
+
+        async def put_and_record(item):
+            await put(item)
+            states.append(ids_of_blue(world))
+
+        world.node.put = put_and_record
+        world.lagging.gates[lagging].clear()
+        for kind in (res.Subnet, res.RouteTable, res.Vpc):
+            await world.store.delete(kind, "blue")
+        await create_blue(world, 3)
+        await run_ready_tasks()
+        await until(lambda: world.reconciler.progress()["idle"] and ids_of_blue(world) == ids)
+
+        await world.catch_up()
+        assert ids_of_blue(world) == [3, 3, 3]
+        assert not [state for state in states if 2 in state and 3 in state]
+        assert not [row async for row in world.reconciler.applied() if "differs" in row]
+
+
+async def test_an_upgrade_and_a_rollback_do_not_remove_a_subnet():
+    async with running() as world:
+        await world.replace("blue", 2)
+        await world.catch_up()
+        world.node.remove = AsyncMock()
+        for uid in (world.node.view.vpcs["blue"].uid, ""):
+            stored = await world.store.get(res.Subnet, "blue")
+            status = res.SubnetStatus(vni=2, vpc_uid=uid)
+            await world.store.update_status(stored.model_copy(update={"status": status}))
+            await world.catch_up()
+            assert await world.call("blue")
+        world.node.remove.assert_not_called()

@@ -292,6 +292,9 @@ class SubnetStatus(Status):
     """
     addresses: AddressUsage | None = None
     """The usage of the addresses that IPAM allocates. In a large cluster, the numbers may lag."""
+    vpc_uid: Annotated[str, Field(alias="vpcUID", max_length=253)] = ""
+    """The uid of the Vpc, so that no node uses the Subnet with another Vpc of that name. Empty in the
+    cluster network."""
 
 
 class Subnet(CustomResource):
