@@ -81,12 +81,15 @@ class Subnets(Feature[int]):
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         subnet = cluster.view.subnet_by_vni.get(key)
-        if subnet is None or not cluster.used_vpc(subnet.vpc):
+        vpc = cluster.used_vpc(subnet.vpc) if subnet else None
+        if subnet is None or vpc is None:
             return ()
         table = cluster.find(RouteTable, subnet.route_table)
         table_id = table.table_id if table and table.vpc == subnet.vpc else 0
         source = cluster.at(ClusterView.nat_source_by_vpc, subnet.vpc)
-        nat_source = source.address if source else None
+        # A former provider keeps its SNAT addresses and accepted VpcEndpoints until the controller acts. Its
+        # clients must not fall back from their caller addresses to those.
+        nat_source = source.address if source and vpc.nat_source_subnet else None
         if subnet.vpc == DEFAULT_VPC:
             nat_source = HOST_NAT_SOURCE
         tenant = cluster.view.tenant(subnet)

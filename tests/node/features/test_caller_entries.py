@@ -6,11 +6,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from juneau.model.cluster import ClusterView, Service, Subnet, Vpc
+from juneau.model.cluster import ClusterView, NatSource, Service, Subnet, Vpc
 from juneau.model.ids import Mac
 from juneau.node.features.base import FeatureContext
 from juneau.node.features.caller_addresses import CallerAddresses
 from juneau.node.features.services import Services
+from juneau.node.features.subnets import Subnets
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane.bpf import abi, abi_callers
 
@@ -57,3 +58,13 @@ def test_a_service_is_marked_before_it_is_reachable_and_only_if_its_vpc_allows_t
     first, *others = filter(None, Services(CONTEXT).entries(cluster, service.cluster_ip))
     assert (first.spec is abi.CALLER_SERVICE_MAP) == is_allowed
     assert abi.CALLER_SERVICE_MAP not in [entry.spec for entry in others]
+
+
+def test_a_former_provider_has_no_snat_address_even_before_the_controller_frees_it():
+    def entries(*items):
+        return list(Subnets(CONTEXT).entries(lookup_of(SNAT, *items), SNAT.vni))
+
+    source = NatSource("here.blue", "blue", CIDR[5])
+    former = Vpc("blue", 2)
+    assert entries(PROVIDER, source) != entries(PROVIDER)
+    assert entries(former, source) == entries(former)
