@@ -113,7 +113,7 @@ def test_changes_one_by_one_give_what_applying_everything_gives(
     nics: dict[int, Nic] = {}
     vips: set[Vip] = set()
     features = features_of(plane, (), lambda: Bound(tuple(vips)))
-    features.put(*(objects.vpc(entry(subnet_id).tenant) for subnet_id in (1, 2)))
+    features.put(*(objects.vpc(entry(subnet_id).tenant, is_provider=True) for subnet_id in (1, 2)))
     for is_added, (kind, item) in steps:
         if kind in ("subnet", "source") and is_added:
             features.put(item)
@@ -156,6 +156,7 @@ def test_a_pod_stays_connected_while_it_or_its_subnet_is_put_again(
     """BPF ends a flow to an endpoint if its client or its backend is missing for a moment."""
     plane = new_plane(maps)
     features = features_of(plane, [1])
+    features.view.put(objects.vpc(entry(1).tenant, is_provider=True))
     features.sync()
     plane.put_nic(nic(1))
     deleted: list[str] = []
