@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
-from juneau.cli.terminal_output import FAILED, USAGE, fail, handled
+from juneau.cli.terminal_output import FAILED, USAGE, fail, handled, warn
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 _PLACES: Final = Path(__file__).with_name("template"), Path(__file__).parents[2] / "examples" / "tally"
@@ -37,10 +37,10 @@ def new_service(
         fail(f"new-service {name}: use lower-case letters and digits, and '-' between them", USAGE)
     if keyword.iskeyword(module) or find_spec(module) is not None:
         fail(f"new-service {name}: Python has a module {module} already (choose another name)", USAGE)
-    if name in built_in().names:
-        fail(f"new-service {name}: a built-in service has this name (choose another one)", USAGE)
-    if name in ("service", "virtual-service"):
+    if name in ("dns", "service", "virtual-service"):
         fail(f"new-service {name}: juneau uses this name (choose another one)", USAGE)
+    if name in built_in().names:  # not refused: the test kit and `serve --local` can run it
+        warn(f"new-service {name}: a built-in service has this name, so no lab or cluster can run yours")
     directory = Path(name)
     names = _names(name, module)
     places = _WEB_PLACES if web else _PLACES

@@ -38,7 +38,6 @@ def test_the_package_passes_its_tests_whatever_the_name(tmp_path: Path, monkeypa
         ("json", "Python has a module json"),
         ("pydantic", "Python has a module pydantic"),
         ("virtual-service", "juneau uses this name"),
-        ("proxy", "a built-in service has this name"),
         ("here", "the directory here exists already"),
     ],
 )
@@ -50,3 +49,11 @@ def test_names_that_would_not_work_are_refused(
     done = CliRunner().invoke(app, ["new-service", name])
     assert done.exit_code == 2
     assert why in done.output
+
+
+def test_the_name_of_a_built_in_service_gets_a_warning(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    done = CliRunner().invoke(app, ["new-service", "proxy"])
+    assert done.exit_code == 0
+    assert "a built-in service has this name" in done.output
+    assert (tmp_path / "proxy/proxy.py").exists()
