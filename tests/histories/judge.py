@@ -5,7 +5,7 @@ traffic must equal the model: what is allowed passes, and what is revoked has en
 """
 
 from dataclasses import replace
-from itertools import islice, product
+from itertools import islice, pairwise, product
 
 from tests.histories.excuses import Excuse
 from tests.histories.model import policies
@@ -14,7 +14,7 @@ from tests.histories.model.config import DEFAULT, Config, Grade
 from tests.histories.model.paths import CallerRange, paths, service_dialled_by
 from tests.histories.model.probes import Probe
 from tests.histories.model.routes import route
-from tests.histories.model.services import selected_pods
+from tests.histories.model.services import provider_spec, selected_pods
 from tests.histories.steps import Finding
 
 _MIXTURES = 3_000
@@ -79,6 +79,8 @@ class Judge:
             self._count(Excuse.UDP_BEFORE_FIRST_POLICY)
         elif server == OUTSIDE and self._may_take_pod_for_ordinary(flow.probe):
             self._count(Excuse.POD_TAKEN_FOR_ORDINARY)
+        elif self._may_use_former_provider(flow.probe, server):
+            self._count(Excuse.PREVIOUS_RELEASE)
         elif lacking := self._lacking_in_all_mixtures(flow.probe, server, source):
             what = "a reply came from" if is_reply else "a request reached"
             where = f"{self._timeline.describe(server)} (client {source})"
@@ -103,6 +105,23 @@ class Judge:
         if not is_possible(server, probe.sender, lambda path: path.ingress):
             return "an ingress rule"
         return None
+
+    def _may_use_former_provider(self, probe, server):
+        """Whether the client's node runs 0.7.0, and the server's Vpc has just stopped being a provider. That
+        release keeps the earlier paths until the controller acts, but without caller addresses.
+        """
+        client = self._timeline.pods.get(probe.sender)
+        backend = self._pod_in_subnet(server)
+        if not (client and backend and client.node in self.previous_release_nodes):
+            return False
+
+        for before, after in pairwise(self._timeline.recent):
+            has_stopped = provider_spec(before, backend.vpc) and not provider_spec(after, backend.vpc)
+            if has_stopped and any(
+                path.receiver == server and path.grade for path in paths(before, probe, True)
+            ):
+                return True
+        return False
 
     def _may_take_pod_for_ordinary(self, probe):
         """Whether the probe goes to a Service of the cluster network that selects a Pod of a Vpc."""
