@@ -46,7 +46,7 @@ def routed_nodes():
         nodes.add_pod("db", "blue-db", "three", DB)
         nodes.add_pod("red-db", "red-db", "three", RED_DB)
         nodes.add_pod("near", "blue-db", "one", NEAR, probes={probe_port(nodes): PORT})
-        _add_service(nodes)
+        set_service(nodes, has_backend=True)
 
         for number, node in enumerate(("one", "two"), 1):
             _add_ordinary_pod(nodes, node, f"10.244.{number}")
@@ -101,8 +101,11 @@ def service_objects():
     return service, backends
 
 
-def _add_service(nodes):
-    for each in service_objects():
+def set_service(nodes, *, has_backend):
+    service, backends = service_objects()
+    if not has_backend:
+        backends["endpoints"] = []
+    for each in (service, backends):
         nodes.call(apply(nodes.store, res.BY_KIND[each["kind"]].model_validate(each)))
 
 

@@ -3,7 +3,7 @@
 import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Network
 from os import fchown
 
@@ -27,6 +27,7 @@ from tests.lab.routed_nodes import (
     set_endpoint,
     set_ports,
     set_ranges,
+    set_service,
 )
 from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
@@ -52,6 +53,7 @@ def nodes(running):
     set_ranges(running, RANGE)
     set_ports(running, "blue", PORT)
     set_ports(running, "red", PORT)
+    set_service(running, has_backend=True)
     set_endpoint(running, serves_cluster_ip=True)
     return running
 
@@ -223,6 +225,20 @@ def test_a_removed_port_resets_its_connections(nodes):
         with pytest.raises(ConnectionResetError):
             sender.recv(1)
     assert not syn_arrives(nodes, "plain-two", "db", DB)
+
+
+def test_readers_behind_the_nodes_dnat_are_reset_when_their_backend_leaves(nodes):
+    # What conntrack makes of a segment depends on the connection's sequence numbers, so take many.
+    with ExitStack() as opened:
+        opened.enter_context(nodes.inside("db", lambda: socket.create_server(("", PORT))))
+        readers = [opened.enter_context(open_socket(nodes, "plain-two")) for _ in range(20)]
+        for reader in readers:
+            reader.connect((CLUSTER_IP, PORT))
+
+        set_service(nodes, has_backend=False)
+        for reader in readers:
+            with pytest.raises(ConnectionResetError):
+                reader.recv(1)
 
 
 def test_a_deleted_endpoint_closes_the_cluster_ip(nodes):

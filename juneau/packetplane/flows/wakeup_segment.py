@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from juneau.model.ids import DEFAULT_VPC_ID
 from juneau.netstack.tcp.header_builder import HeaderBuilder
 from juneau.netstack.tcp.timestamps import Timestamps
 from juneau.netstack.types import Endpoint, Link, TxPacket
@@ -17,4 +18,9 @@ def segment(path: ReturnPath, server: Endpoint, client: Endpoint, seq: int) -> T
     connection, it answers that with RST. Without this segment, an idle client could wait forever.
     """
     builder = HeaderBuilder(*server, *client, Link(), ipv4.DEFAULT_TTL, Timestamps(on=False))
-    return builder.packet(path, seq, seq, tcp.ACK, 0, now=0)
+    flags = tcp.ACK
+    if path.vpc_id == DEFAULT_VPC_ID:
+        # The client may be behind the node's DNAT, which skips a segment that conntrack finds beyond the
+        # window. Conntrack does not check a SYN-ACK, and the client answers that too (RFC 5961, 4.2).
+        flags |= tcp.SYN
+    return builder.packet(path, seq, seq, flags, 0, now=0)
