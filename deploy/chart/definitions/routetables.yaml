@@ -166,6 +166,11 @@ spec:
                 maximum: 4294967295
                 minimum: 0
                 type: integer
+              vpcUID:
+                description: The uid of the Vpc, so that no node uses the RouteTable with another Vpc of that name.
+                  Empty in the cluster network.
+                maxLength: 253
+                type: string
               routes:
                 description: All routes of the table, with those that the controller added.
                 items:
@@ -234,11 +239,6 @@ spec:
                   type: object
                 maxItems: 4096
                 type: array
-              vpcUID:
-                description: The uid of the Vpc, so that no node uses the RouteTable with another Vpc of that name.
-                  Empty in the cluster network.
-                maxLength: 253
-                type: string
             type: object
         required:
         - metadata

@@ -80,11 +80,11 @@ class ResolvedRoute(StrictModel):
 class RouteTableStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
     """The table's id in the data path, or 0 until it is allocated."""
-    routes: Annotated[tuple[ResolvedRoute, ...], Field(max_length=MAX_RESOLVED_ROUTES)] = ()
-    """All routes of the table, with those that the controller added."""
     vpc_uid: Annotated[str, Field(alias="vpcUID", max_length=253)] = ""
     """The uid of the Vpc, so that no node uses the RouteTable with another Vpc of that name. Empty in the
     cluster network."""
+    routes: Annotated[tuple[ResolvedRoute, ...], Field(max_length=MAX_RESOLVED_ROUTES)] = ()
+    """All routes of the table, with those that the controller added."""
 
 
 class RouteTable(CustomResource):
