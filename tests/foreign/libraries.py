@@ -43,7 +43,10 @@ def fetch(suite: Suite) -> Path:
     )
     with tarfile.open(next(directory.glob("*.tar.gz"))) as archive:
         archive.extractall(directory)
-    subprocess.run([*pip, "install", "--target", directory / "lib", wanted, *suite.needs], check=True)
+
+    # pip would print an ERROR for conflicts with packages of .venv that this suite does not use.
+    install = "install", "--no-warn-conflicts", "--target", directory / "lib"
+    subprocess.run([*pip, *install, wanted, *suite.needs], check=True)
     done.touch()
     return source
 
