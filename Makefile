@@ -7,7 +7,7 @@ E2E := tests/e2e
 CLUSTERS := 2
 SAMPLE := a_new_version attacks chart credential_broker gateway_egress network_policy services vpcs without_juneau
 # What depends on kind or on versions: the network and kube-proxy, the kubelet and containerd, Helm and admission.
-ON_KIND := attacks cluster first_steps_on_kind gateway_egress local_traffic_policy vpcs
+ON_KIND := attacks cluster first_steps_on_kind gateway_egress local_traffic_policy routed_subnets vpcs
 ON_KIND += beside_kubelet probes services
 ON_KIND += chart uninstall with_tenants without_juneau
 HELM_TESTS := tests/control/test_chart_templates.py
