@@ -29,12 +29,21 @@ _RESTRICTED: Final = {
 }
 _DOWN_S: Final = 30.0
 _EVERY_SECOND: Final = {"periodSeconds": 1, "timeoutSeconds": 5, "failureThreshold": 3}
+_RESOURCES: Final = {"requests": {"cpu": "100m"}}
+"""While the daemon starts on a busy machine, a BestEffort Pod gets too little CPU to answer its probes."""
 
 
-def test_probes_and_hooks_of_pods_with_equal_addresses(vpcs: Client) -> None:
-    """http, tcp, grpc, a named port and a hook; Pod Security `restricted`; and without the node daemon."""
+@pytest.fixture
+def restricted_namespace(vpcs: Client) -> Iterator[None]:
     vpcs.make_namespace(_NAMESPACE)
     vpcs.kubectl("label", "namespace", _NAMESPACE, "pod-security.kubernetes.io/enforce=restricted")
+    yield
+    vpcs.delete_namespace(_NAMESPACE)  # also after a failure, or its Pods would keep the Subnets in use
+
+
+@pytest.mark.usefixtures("restricted_namespace")
+def test_probes_and_hooks_of_pods_with_equal_addresses(vpcs: Client) -> None:
+    """http, tcp, grpc, a named port and a hook; Pod Security `restricted`; and without the node daemon."""
     pods = [_probed(vpc, vpcs.nodes[0].name) for vpc in TENANTS]
     vpcs.apply(*pods)
     blue, green = TENANTS
@@ -50,7 +59,6 @@ def test_probes_and_hooks_of_pods_with_equal_addresses(vpcs: Client) -> None:
         _pass(vpcs, green, blue)
     restarts = "-o=jsonpath={.items[*].status.containerStatuses[*].restartCount}"
     assert set(vpcs.kubectl("get", "pods", f"-n={_NAMESPACE}", restarts).split()) == {"0"}
-    vpcs.delete_namespace(_NAMESPACE)
 
 
 def _probed(vpc: str, node: str) -> Object:
@@ -63,6 +71,7 @@ def _probed(vpc: str, node: str) -> Object:
             "args": ["grpc-health-checking", "--port=5000", "--http-port=8081"],
             "restartPolicy": "Always",
             "startupProbe": {"tcpSocket": {"port": 8081}} | _EVERY_SECOND | {"failureThreshold": 180},
+            "resources": _RESOURCES,
             "securityContext": _RESTRICTED,
         }
     ]
@@ -76,6 +85,7 @@ def _probed(vpc: str, node: str) -> Object:
             "readinessProbe": {"httpGet": {"port": "http", "path": "/ready"}} | _EVERY_SECOND,
             "lifecycle": {"postStart": {"httpGet": {"port": 8081, "path": "/make-serving"}}},
             "volumeMounts": [{"name": "work", "mountPath": "/work"}],
+            "resources": _RESOURCES,
             "securityContext": _RESTRICTED,
         }
     ]
