@@ -6,7 +6,7 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from tests.e2e.objects import ours, pod, service
-from tests.waiting import wait_until
+from tests.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 
@@ -67,7 +67,7 @@ def test_a_pod_answers_at_its_own_address_while_its_port_is_listed(tenant):
     wait_until(lambda: all_connect_with_snat(tenant, f"{SERVER}:8080"))
 
     patch(tenant, f"subnet/{NAME}", clusterPorts=None)
-    wait_until(lambda: not sources_seen(tenant, f"{SERVER}:8080"))
+    wait_until_gone(lambda: sources_seen(tenant, f"{SERVER}:8080"))
 
 
 def test_a_cluster_ip_answers_while_an_endpoint_serves_it(tenant):
@@ -78,4 +78,4 @@ def test_a_cluster_ip_answers_while_an_endpoint_serves_it(tenant):
     wait_until(lambda: all_connect_with_snat(tenant, cluster_ip))
 
     patch(tenant, f"vpcendpoint/{NAME}", serveClusterIP=False)
-    wait_until(lambda: not sources_seen(tenant, cluster_ip))
+    wait_until_gone(lambda: sources_seen(tenant, cluster_ip))
