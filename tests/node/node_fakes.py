@@ -78,6 +78,12 @@ def counting() -> Iterator[Callable[[], int]]:
         gc.enable()
 
 
+def stop_background_jobs(node: Node) -> None:
+    """Call it before `counting`: their timers add calls whenever a change waits, as it does for a thread."""
+    for job in node.plane._background:
+        job.stop()
+
+
 async def calls_of_changes(node: Node, items: Sequence[Item]) -> list[int]:
     """Put all `items`, then remove them. Return the function calls of each change.
 

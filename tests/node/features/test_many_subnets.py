@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from ipaddress import IPv4Address
@@ -40,6 +41,7 @@ from tests.node.node_fakes import (
     nic,
     node_of,
     spec_of,
+    stop_background_jobs,
     view_of,
     vip,
     writes,
@@ -226,8 +228,7 @@ async def test_a_change_costs_the_same_in_ten_subnets_and_in_a_thousand(maps: di
             pod = Pod("default", "p", new.vpc, new.name, new.cidr[10], Mac(b"\x02" * 6))
             nic = Nic(5, "jv5", node.view.tenant(new), pod.ip, pod.mac)
             service = Service("default", "web", new.vpc)
-            for work in node.plane._background:  # its timers would add calls
-                work.stop()
+            stop_background_jobs(node)
 
             async def add_and_remove() -> list[int]:
                 found = []
@@ -382,7 +383,13 @@ async def echoes(node: Node, pod: socket.socket, frames: Sequence[bytes]) -> int
     return count()
 
 
-async def test_a_packet_costs_the_same_in_one_subnet_and_in_a_thousand(maps: dict[str, DictMap]) -> None:
+async def test_a_packet_costs_the_same_in_one_subnet_and_in_a_thousand(
+    maps: dict[str, DictMap], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The clock stands still, because the dispatcher, the stack and the sender do more after a pause.
+    now_ns = time.monotonic_ns()
+    monkeypatch.setattr(time, "monotonic_ns", lambda: now_ns)
+
     async def calls(count: int) -> list[int]:
         async with node_of(new_plane(maps), Echo(), count) as node:
             view = view_of(count)
@@ -393,11 +400,7 @@ async def test_a_packet_costs_the_same_in_one_subnet_and_in_a_thousand(maps: dic
             link, far_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
             far_end.settimeout(60)
             node.plane._sender._sockets[node.plane._dispatcher.paths[5]] = link
-            # Otherwise the number of calls depends on the time.
-            for work in node.plane._background:
-                work.stop()
-            node.plane._dispatcher._quick_us, node.plane._dispatcher._turn_us = 0, 10**12
-            node.plane._sender._slow_ns = 10**12
+            stop_background_jobs(node)
             service = Vip(tenant, middle.cidr[3], SERVICE)
             batches = [[frame_of(pod, service, 7, b"%02d" % n) for n in range(size)] for size in (1, 1, 16)]
             with far_end:

@@ -16,7 +16,7 @@ from juneau.node.linux import host_link, host_network, node_address_sets
 from juneau.node.linux.nftables import Rules
 from juneau.node.node import Node
 from juneau.packetplane.bpf import abi
-from tests.node.node_fakes import counting, nic, view_of, writes
+from tests.node.node_fakes import counting, nic, stop_background_jobs, view_of, writes
 
 
 def machine(number):
@@ -44,6 +44,7 @@ async def costs(maps, firewall, nodes):
     for item in (pods, api, Gateway("out", "b", 70), NodePortVpc("b"), *map(machine, range(nodes))):
         view.put(item)
     node = Node(new_plane(maps), [], host=host_link.HostLink(9, "jh0", Mac("02:00:00:00:00:09")))
+    stop_background_jobs(node)
     await node.sync(view, [nic(3)._replace(tenant=view.tenant(view.subnets["s1"]))])
     assert len(maps[abi.GATEWAY_MAP.name].held) > 2 * nodes
     found = []
@@ -61,4 +62,5 @@ async def test_the_cost_is_the_same_beside_ten_and_three_hundred_nodes(maps, fir
     few, many = [await costs(maps, firewall, nodes) for nodes in (10, 300)]
     assert [each[1:] for each in few] == [each[1:] for each in many]
     assert [each[2] for each in many] == [[2], [], [2]]
-    assert all(more[0] <= 1.1 * fewer[0] for fewer, more in zip(few, many, strict=True))
+    for fewer, more in zip(few, many, strict=True):
+        assert more[0] <= 1.1 * fewer[0]

@@ -23,7 +23,7 @@ from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.maps import entry_ownership, reconciler
 from tests.node.endpoint_objects import GUEST, SHOP, VPCS, endpoint, ip, of_pod, pod, service, view_of
-from tests.node.node_fakes import counting, writes
+from tests.node.node_fakes import counting, stop_background_jobs, writes
 
 OPEN_GUEST = Vpc("guest", 6, consume=True)
 LARGE, SMALL = ip("10.96.0.1"), ip("10.96.0.2")
@@ -61,8 +61,7 @@ async def node_with(maps, *items, **sizes):
     node = Node(new_plane(maps, **sizes), [])
     node.warnings = []
     node.events.sink = lambda key, reason, _: node.warnings.append((key, reason))
-    for work in node.plane._background:  # its timers would add calls
-        work.stop()
+    stop_background_jobs(node)
     try:
         await node.sync(view_of(OPEN_GUEST, *items), [])
         yield node
