@@ -286,7 +286,7 @@ def receive_fds(channel: socket.socket) -> tuple[FdCommand, list[int]]:
 
 
 def vip_to_json(vip: Vip) -> list[Any]:
-    return [*vip.tenant, str(vip.ip), str(vip.mac)]
+    return [*vip.tenant, int(vip.ip), str(vip.mac)]
 
 
 def vip_from_json(raw: Any) -> Vip:
@@ -296,7 +296,7 @@ def vip_from_json(raw: Any) -> Vip:
 
 def spec_to_json(spec: ServiceSpec) -> list[Any]:
     at = spec.addr
-    return [spec.service_id, *spec.tenant, str(at.ip), at.port, at.proto, str(spec.service_mac)]
+    return [spec.service_id, *spec.tenant, int(at.ip), at.port, at.proto, str(spec.service_mac)]
 
 
 def spec_from_json(raw: Any) -> ServiceSpec:

@@ -16,7 +16,7 @@ does not track. As MapEntry objects, full maps would add half a second to each f
 from __future__ import annotations
 
 from bisect import insort
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -177,7 +177,7 @@ class MapClaims:
 
     def _plan(
         self, owner: Hashable, different: list[EntryKey], stale: list[EntryKey]
-    ) -> Generator[None, None, tuple[Counter[str], set[str]]]:
+    ) -> Generator[None, None, tuple[defaultdict[str, int], set[str]]]:
         """Check in steps whether an owner's update fits. `different` has the keys that it will add or change,
         and `stale` those that it will drop.
 
@@ -185,16 +185,21 @@ class MapClaims:
         for them, so that the stale keys must be dropped first. Raises MapFull if the new keys fit neither
         then nor after the allowed evictions from other tenants.
         """
-        growth: Counter[str] = Counter()
+        growth: defaultdict[str, int] = defaultdict(int)  # a Counter is slow to create, for one entry
         for batch in batches(different):
-            growth.update(name for name, key in batch if key not in self.by_map[name])
+            for name, key in batch:
+                if key not in self.by_map[name]:
+                    growth[name] += 1
             yield
         short = {name for name, count in growth.items() if count > self._free(name)}
-        net = growth.copy()
-        if short:
-            for batch in batches(stale):
-                net.subtract(name for name, key in batch if len(self.by_map[name].get(key, ())) == 1)
-                yield
+        if not short:
+            return growth, short
+
+        # A stale key makes room only if no other owner claims it.
+        net = Counter(growth)
+        for batch in batches(stale):
+            net.subtract(name for name, key in batch if len(self.by_map[name].get(key, ())) == 1)
+            yield
         for name, count in net.items():
             if not self.has_room(owner, name, count):
                 raise MapFull(self.specs[name], self._capacity[name], count)

@@ -115,6 +115,9 @@ class TapHandover:
 
     def _drain(self, key: bytes, successor: int) -> None:
         earlier = self._latest(key)
+        if not earlier:
+            return  # no TAP of its own had the address, so save the system calls of `name_of`
+
         taps = self._draining.get(key, [])
         if earlier != successor and earlier not in taps and name_of(earlier):
             self._write(key, [*taps, earlier][-abi.MAX_DRAINING_TAPS :])
