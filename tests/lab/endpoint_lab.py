@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from juneau.control import manifest_reader
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import Manifest
-from juneau.control.api.resources import R, Resource, VpcEndpoint
+from juneau.control.api.resources import R, Resource, Vpc, VpcEndpoint
 from juneau.control.apply import apply, wait_gone
 from juneau.lab.lab import Lab
 from juneau.lab.network import namespaces
@@ -309,6 +309,15 @@ class EndpointLab:
             return self.fate(lambda: sender.send(b"x"), lambda: received(receiver))
         except ConnectionResetError:  # the node resets also those who send nothing, and was faster
             return "reset"
+
+    def possible_resets(self, owner: str) -> tuple[str, ...]:
+        """Return what `send` may give instead of a drop, after access to Vpc `owner` was revoked."""
+        service = self.get(Vpc, owner).spec.service
+        if service and service.provider:
+            return ()
+        # A former provider loses its SNAT address or backends before its clients lose their endpoints. If the
+        # node looks for idle clients in between, it resets them.
+        return ("reset",)
 
 
 def _parsed(documents: Sequence[str]) -> list[Manifest]:

@@ -188,8 +188,9 @@ def test_a_change_ends_only_the_connections_that_it_forbids(
         assert is_service == (target in SERVICES)
         with measure_seconds("change.between_vpcs"):
             change(lab)
-            assert lab.send(up.client, up.server) == reason
-            assert lab.send(down.server, down.client).startswith("bpf.")
+            resets = lab.possible_resets("shop")
+            assert lab.send(up.client, up.server) in (reason, *resets)
+            assert lab.send(down.server, down.client).startswith(("bpf.", *resets))
         assert target not in resolved(lab, "consumer"), "an answer from the cache"
         assert reason in lab.ask("consumer", at, port), "packets of the other connections may be counted too"
         assert lab.carries(kept) == "both ways"

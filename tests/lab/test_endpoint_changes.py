@@ -70,8 +70,9 @@ def test_a_revoked_permission_ends_connections(lab: EndpointLab, revoke: Callabl
         with measure_seconds("change.revoked_endpoint"):
             revoke(lab)
             assert lab.ask("red", address) == "bpf.no_endpoint"
-            assert is_lost(lab, up.client, up.server)
-            assert is_lost(lab, down.server, down.client)
+            resets = lab.possible_resets("shop")
+            assert lab.send(up.client, up.server).startswith(("bpf.", *resets))
+            assert lab.send(down.server, down.client).startswith(("bpf.", *resets))
 
 
 def test_an_endpoint_keeps_its_address_when_it_gets_another_service(lab: EndpointLab):
