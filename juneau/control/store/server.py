@@ -15,6 +15,7 @@ from typing import Any, Final, Generic
 
 from aiohttp import web
 from pydantic import ValidationError
+from pydantic_core import PydanticSerializationError, to_json
 
 from juneau.control.api.admission import Refusal
 from juneau.control.api.resources import (
@@ -28,7 +29,7 @@ from juneau.control.api.resources import (
     ServiceNATAttachment,
 )
 from juneau.control.api.watch_selectors import Selector
-from juneau.control.store import paths
+from juneau.control.store import nonblocking_decoding, paths
 from juneau.control.store.api_requests import APPLY
 from juneau.control.store.client import invalid_fields
 from juneau.control.store.discovery_responses import discovery, table
@@ -191,7 +192,7 @@ class _Collection(Generic[R]):
             raise Refused("metadata.resourceVersion must not be set on objects to be created")
         with self._store.warnings() as warnings:
             stored = await self._store.create(wanted)
-        return _warned(_response(_json(stored.to_json()), 201), wanted, warnings)
+        return _warned(_response(self._encoded(stored), 201), wanted, warnings)
 
     async def _update(self, request: web.Request) -> web.Response:
         wanted = await self._body(request)
@@ -240,7 +241,7 @@ class _Collection(Generic[R]):
         for field, named in request.match_info.items():
             if metadata.setdefault(field, named) != named:
                 raise Refused(f"metadata.{field} is {metadata[field]}, but the path names {named}")
-        return self._kind.model_validate(data)
+        return await nonblocking_decoding.validate(self._kind, data, extra=None)
 
 
 @web.middleware
@@ -328,7 +329,10 @@ def _event(type_: str, object_: bytes) -> bytes:
 
 
 def _json(data: Any) -> bytes:
-    return json.dumps(data, separators=(",", ":"), ensure_ascii=False).encode()
+    try:
+        return to_json(data)  # three times as fast as `json.dumps`, and all other clients wait meanwhile
+    except PydanticSerializationError:  # a stored object can be nested more deeply than it allows
+        return json.dumps(data, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def _response(body: bytes, code: int = 200) -> web.Response:

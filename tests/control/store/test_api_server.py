@@ -379,3 +379,12 @@ async def test_large_objects_can_be_watched(client):
     await client.create(Pod(metadata=ObjectMeta(name="web", annotations=large)))
     async with aclosing(client.watch(Pod, start)) as events:
         assert (await anext(events)).resource.metadata.annotations == large
+
+
+async def test_a_deeply_nested_object_does_not_break_its_list(http):
+    """At this depth, pydantic converts the object, but refuses to encode the result."""
+    nested = json.loads('{"a":' * 253 + "{}" + "}" * 253)
+    code, _ = await ask(http, "POST", PODS, {"metadata": {"name": "deep"}, "spec": {"unknown": nested}})
+    assert code == 201
+    _, listing = await ask(http, "GET", PODS)
+    assert [pod["spec"]["unknown"] for pod in listing["items"]] == [nested]
