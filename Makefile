@@ -22,7 +22,7 @@ e2e e2e-api e2e-policy e2e-cluster-policy scale: export JUNEAU_KUBERNETES ?= new
 # On kind, only the conformance tests need that build, and KIND_TESTS has none.
 e2e-kind: export JUNEAU_KUBERNETES ?= $(if $(ARGS),newest,packaged)
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-slow-sample test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -59,6 +59,10 @@ test-all: setup-test
 ## test-slow  what test-all has beyond test
 test-slow: setup-test
 	@$(PY) -m pytest -n 4 $(PARALLEL) --tier slow $(ARGS)
+
+## test-slow-sample  a shorter test-slow for CI: without the longest functions, which tests/nightly.txt lists
+test-slow-sample:
+	@$(MAKE) --no-print-directory test-slow ARGS="-p tests.slow_sample $(ARGS)"
 
 ## test-newest  the tests that need no root, on the newest Python
 test-newest: setup-test

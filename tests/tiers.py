@@ -63,8 +63,8 @@ def names(test):
     return {test, str(file), *map(str, file.parents)}
 
 
-def measured():
-    return {line for line in MEASURED.read_text().splitlines() if not line.startswith("#")}
+def measured(path=MEASURED):
+    return {line for line in path.read_text().splitlines() if not line.startswith("#")}
 
 
 def too_slow(durations):
@@ -93,7 +93,7 @@ def pytest_configure(config):
     config.pluginmanager.register(Tiers(config))
 
 
-def _function(nodeid):
+def function_of(nodeid):
     return "::".join(nodeid.removeprefix("tests/").partition("[")[0].split("::")[:2])
 
 
@@ -117,7 +117,7 @@ class Tiers:
     def pytest_collection_modifyitems(self, items):
         tiers = {"fast": [], "slow": []}
         for item in items:
-            own = names(_function(item.nodeid))
+            own = names(function_of(item.nodeid))
             if own & self._slow and not own & SMOKE:
                 item.add_marker("slow")
             tiers["slow" if item.get_closest_marker("slow") and not own & SMOKE else "fast"].append(item)
@@ -126,7 +126,7 @@ class Tiers:
             self._config.hook.pytest_deselected(items=tiers.popitem()[1])
 
     def pytest_runtest_logreport(self, report):
-        self._durations.append((_function(report.nodeid), report.when, report.duration))
+        self._durations.append((function_of(report.nodeid), report.when, report.duration))
 
     def pytest_terminal_summary(self, terminalreporter, exitstatus):
         if self._config.getoption("record_tiers") and exitstatus == 0:

@@ -27,7 +27,7 @@ jobs:
           - demo
           - docs
           - test
-          - test-slow
+          - test-slow-sample
           - test-wheel
           - test-newest-sample
           - test-compiled-sample

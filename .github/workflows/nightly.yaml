@@ -16,6 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         target:
+          - test-slow
           - test-packetdrill
           - test-peers
           - test-python-3.11

@@ -97,7 +97,14 @@ def test_the_summary_names_what_did_not_run_and_ends_with_that_of_make_test(ci: 
 
 @pytest.mark.parametrize(
     "failing",
-    ["test", "test-slow", "check-workflows", "test-newest-sample", "e2e-api-sample", "test test-wheel"],
+    [
+        "test",
+        "test-slow-sample",
+        "check-workflows",
+        "test-newest-sample",
+        "e2e-api-sample",
+        "test test-wheel",
+    ],
 )
 def test_a_failed_suite_fails_the_run_and_the_others_still_run_once(ci: Ci, failing: str):
     status, lines = ci.run(FAILING=failing)

@@ -6,10 +6,11 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from tests import tiers
+from tests import slow_sample, tiers
 
 ROOT = Path(__file__).parents[2]
 
@@ -20,7 +21,8 @@ def test_the_lists_name_tests_that_exist():
         path = ROOT / "tests" / file
         return path.exists() and (not function or re.search(rf"\b{function}\b", path.read_text()))
 
-    assert [name for name in tiers.SMOKE | tiers.NEEDS_FULL_SETUP if not exists(name)] == []
+    listed = tiers.SMOKE | tiers.NEEDS_FULL_SETUP | slow_sample.ALWAYS | tiers.measured(slow_sample.NIGHTLY)
+    assert [name for name in listed if not exists(name)] == []
 
 
 def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():
@@ -28,6 +30,26 @@ def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():
     durations.append(("a::quick", "call", 0.7))  # one slow case among quick ones
     durations += [("b::first", "setup", 9), ("b::second", "call", 0), ("c::only", "call", 1)]
     assert tiers.too_slow(durations) == ["a::long", "a::many", "b", "c"]
+
+
+@pytest.mark.parametrize("speed", [1, 4])
+def test_the_longest_functions_run_nightly_until_half_of_the_time_is_saved(speed):
+    durations = [
+        (20, "call", "promises/test_a.py::long"),
+        (18, "setup", "b.py::with_a_slow_fixture"),
+        *[(4, "call", f"b.py::many[{case}]") for case in range(10)],
+        (12, "call", "b.py::long"),
+        (10, "call", "b.py::shorter"),
+    ]
+    lines = [f"{seconds / speed}\t{phase}\ttests/{test}" for seconds, phase, test in durations]
+    assert slow_sample.longest(lines) == ["b.py::long", "b.py::many"]
+
+
+def test_the_sample_leaves_out_all_cases_of_a_listed_function_and_no_other():
+    listed = min(tiers.measured(slow_sample.NIGHTLY))
+    items = [Mock(nodeid=f"tests/{listed}{suffix}") for suffix in ("", "[case]", "_too")]
+    slow_sample.pytest_collection_modifyitems(Mock(), items)
+    assert [item.nodeid for item in items] == [f"tests/{listed}_too"]
 
 
 @pytest.mark.slow
