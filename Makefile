@@ -61,8 +61,9 @@ test-slow: setup-test
 	@$(PY) -m pytest -n 4 $(PARALLEL) --tier slow $(ARGS)
 
 ## test-slow-sample  a shorter test-slow for CI: without the longest functions, which tests/nightly.txt lists
+# tests.tiers comes first, because pytest warns of a plugin that another has already imported.
 test-slow-sample:
-	@$(MAKE) --no-print-directory test-slow ARGS="-p tests.slow_sample $(ARGS)"
+	@$(MAKE) --no-print-directory test-slow ARGS="-p tests.tiers -p tests.slow_sample $(ARGS)"
 
 ## test-newest  the tests that need no root, on the newest Python
 test-newest: setup-test
