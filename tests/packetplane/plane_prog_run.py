@@ -54,10 +54,19 @@ class Counting:
         self._before = found.plane._bpf_counters()
 
     def of(self, pod: Pod, frame: bytes) -> PlaneCounter:
+        increased = self._send(pod, frame)
+        if len(increased) > 1:
+            # The counters are the node's, and Pods' kernels send ARP probes and retransmissions at any time.
+            # The frame's own counter is the one that increases both times.
+            increased &= self._send(pod, frame)
+        assert len(increased) == 1, increased
+        return increased.pop()
+
+    def _send(self, pod: Pod, frame: bytes) -> set[PlaneCounter]:
+        """Return the counters that have increased since the previous frame."""
         run(self._world, pod, frame)
         before, self._before = self._before, self._world.plane._bpf_counters()
-        [which] = (n for n in before if self._before[n] != before[n] and n not in self._others)
-        return which
+        return {n for n in before if self._before[n] != before[n] and n not in self._others}
 
 
 def opening(pod: Pod, dst: str, port: int, proto: int, *, mac: bytes = GATEWAY_MAC) -> bytes:
