@@ -1,6 +1,6 @@
 """hatchling's build hook. Nothing is written to the checkout.
 
-It puts the compiled BPF programs into the wheel, which needs root and bcc. Without them the wheel has only
+It puts the compiled BPF programs into the wheel, which needs bcc. Without that, the wheel has only
 the sources, unless JUNEAU_REQUIRE_BPF is 1, as for a release: then the build fails.
 
 If HATCH_BUILD_HOOK_ENABLE_CUSTOM is 1, it also compiles part of the package by mypyc; the wheel is for one
@@ -60,7 +60,9 @@ class CompileHook(BuildHookInterface):
         if done.returncode == 0:
             return {str(built): f"juneau/packetplane/bpf/compiled/{built.name}"}
         if os.environ.get("JUNEAU_REQUIRE_BPF") == "1":
-            raise RuntimeError(f"compile the BPF programs, which needs root and bcc:\n{done.stderr}")
+            raise RuntimeError(
+                f"compile the BPF programs, which needs bcc and kernel headers:\n{done.stderr}"
+            )
         self.app.display_warning("the BPF programs are not compiled: juneau will use the system's bcc")
         return {}
 

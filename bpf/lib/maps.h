@@ -19,9 +19,9 @@
  * - The stack frames of nested calls add up.
  */
 
-/* The optional last argument is flags. */
-#define PINNED(type, key, value, name, ...) BPF_F_TABLE(type, key, value, name, 1, __VA_ARGS__ + 0)
-
+/* PINNED(type, key, value, name[, flags]) declares a map with the methods lookup, update, insert and delete.
+ * juneau/packetplane/bpf/declared_maps.py implements it.
+ */
 PINNED("array", __u32, struct plane_config, plane_config_map);
 PINNED("percpu_array", __u32, __u64, counter_map);
 PINNED("percpu_array", __u32, struct scratch, scratch_map);

@@ -20,7 +20,15 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.packetplane.bpf import compiled_program_format, global_function, kernel_headers, prog_load
+from juneau.linux.capabilities import missing_privilege
+from juneau.packetplane.bpf import (
+    bpffs,
+    compiled_program_format,
+    declared_maps,
+    global_function,
+    kernel_headers,
+    prog_load,
+)
 from juneau.packetplane.bpf.compiled_program_format import PROGRAMS, CompiledPrograms, Program
 from juneau.packetplane.bpf.errors import KernelRejected, tail
 from juneau.packetplane.bpf.maps import map_info
@@ -28,11 +36,11 @@ from juneau.packetplane.types import PlaneError
 
 INSTALL: Final = "apt install python3-bpfcc, or install a wheel of a release; PyPI's bcc is another package"
 
-_FORMAT: Final = 4
+_FORMAT: Final = 5
 """A version number that is part of the cache key of compiled programs.
 
-Increase it when a change of this module, of `global_function` or of `compiled_program_format` makes the same
-C source give a different result.
+Increase it when a change of this module, `declared_maps`, `global_function` or `compiled_program_format`
+makes the same C source give a different result.
 """
 _FLAGS: Final = ("-Wno-macro-redefined",)  # bcc's headers redefine macros of the kernel headers
 # The opcode and the source register of an instruction that loads a map's address by its file descriptor.
@@ -78,7 +86,9 @@ def version() -> bytes:
 
 
 def compile_source(text: str) -> CompiledPrograms:
-    """Compile C source in a subprocess, and check it with this kernel's verifier. This takes over a second.
+    """Compile C source in a subprocess. This takes over a second, and needs no privileges.
+
+    If this process may load programs, the kernel's verifier checks them too.
 
     Raises PlaneError with the last lines of the compiler or the verifier.
     """
@@ -118,31 +128,45 @@ def _import_bcc() -> Any:
 
 
 def _compile(bcc: Any, text: str) -> CompiledPrograms:
+    def code_of(symbol: str) -> bytes:
+        return bytes(module.dump_func(symbol.encode()))
+
     try:
-        module = bcc.BPF(text=global_function.rewritten(text).encode(), cflags=_FLAGS)
-        fds = dict(_maps(bcc, module))
+        source = global_function.rewritten(declared_maps.rewritten(text))
+        module = bcc.BPF(text=source.encode(), cflags=_FLAGS)
+
+        map_names = dict(_maps_of_bcc(bcc, module))
+        maps = {name: map_info(fd) for fd, name in map_names.items()}
+        for name, placeholder in declared_maps.placeholders(text).items():
+            map_names[placeholder] = name
+            maps[name] = declared_maps.info(name, code_of)
+
         programs = {}
         for name in PROGRAMS:
-            code, functions = global_function.linked(
-                name, text, lambda symbol: module.dump_func(symbol.encode())
-            )
-            programs[name] = Program(code, _map_places(code, fds), functions)
+            code, functions = global_function.linked(name, text, code_of)
+            programs[name] = Program(code, _map_places(code, map_names), functions)
     except Exception as err:  # bcc raises plain Exception
         raise PlaneError(str(err)) from err
     license_ = bcc.lib.bpf_module_license(module.module).decode()
-    compiled = CompiledPrograms(license_, {name: map_info(fd) for fd, name in fds.items()}, programs)
+    compiled = CompiledPrograms(license_, maps, programs)
 
-    # The programs are verified here, because only bcc knows the source lines for an error.
-    fd_by_name = {name: fd for fd, name in fds.items()}
-    for name, program in programs.items():
-        try:
-            os.close(prog_load.load(compiled, name, fd_by_name))
-        except KernelRejected as err:
-            if not err.verifier_log:
-                raise
-            log = _with_source_lines(err.verifier_log, _source_lines(bcc, module, name, program))
-            raise PlaneError(f"{err.cause}{tail(log)}") from err
+    # Without privileges, as in `docker build`, the verifier first sees the programs when a node loads them.
+    if not missing_privilege():
+        _verify(bcc, module, compiled)
     return compiled
+
+
+def _verify(bcc: Any, module: Any, compiled: CompiledPrograms) -> None:
+    """Load the programs once in this process, because only bcc knows the source lines for an error."""
+    with bpffs.open_maps(compiled.maps) as fds:
+        for name, program in compiled.programs.items():
+            try:
+                os.close(prog_load.load(compiled, name, fds))
+            except KernelRejected as err:
+                if not err.verifier_log:
+                    raise
+                log = _with_source_lines(err.verifier_log, _source_lines(bcc, module, name, program))
+                raise PlaneError(f"{err.cause}{tail(log)}") from err
 
 
 def _source_lines(bcc: Any, module: Any, name: str, program: Program) -> dict[int, str]:
@@ -174,8 +198,11 @@ def _with_source_lines(log: str, comments: dict[int, str]) -> str:
     return "\n".join(lines)
 
 
-def _maps(bcc: Any, module: Any) -> Iterator[tuple[int, str]]:
-    """Yield the file descriptor and the name of each map."""
+def _maps_of_bcc(bcc: Any, module: Any) -> Iterator[tuple[int, str]]:
+    """Yield the file descriptor and the name of each map that is declared with a macro of bcc.
+
+    Our source has none, but that of `PlaneSettings.bpf_source` may.
+    """
     handle = ctypes.c_void_p(module.module)
     bcc.lib.bpf_table_name.restype = ctypes.c_char_p
     for number in range(bcc.lib.bpf_num_tables(handle)):
@@ -184,7 +211,7 @@ def _maps(bcc: Any, module: Any) -> Iterator[tuple[int, str]]:
 
 
 def _map_places(code: bytes, maps: dict[int, str]) -> tuple[tuple[int, str], ...]:
-    """Return the places where `code` refers to maps. `maps` has their names by descriptor."""
+    """Return the places where `code` refers to maps. `maps` has their names by descriptor or placeholder."""
     places = []
     for start in range(0, len(code), 8):
         opcode = code[start]
