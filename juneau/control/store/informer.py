@@ -130,6 +130,8 @@ class Informer:
         self._advanced = asyncio.Event()
         """The event that is set when a watch has made progress."""
         self._synced = asyncio.Event()
+        self._retry_at = -inf
+        """The loop's time at which failed watches are tried again."""
         self._reported_at: float | None = None
         """When the log last said that the cache is stale, or None if it has not since the cache was up to
         date.
@@ -319,8 +321,19 @@ class Informer:
                 delay = _RETRIES.first_s
             if was_listed and watch.listed is None:
                 continue  # usual after a restart of the API server: it is available, so list now
-            await asyncio.sleep(least + delay * random.uniform(0.5, 1.5))
+            await asyncio.sleep(least + self._until_retry(delay))
             delay = _RETRIES.after(delay)
+
+    def _until_retry(self, delay: float) -> float:
+        """Return the seconds until the next attempt of a watch whose backoff is `delay`.
+
+        Watches share their jitter. Otherwise they would return up to 45 s apart after an outage, and the
+        cache would mix old objects of some kinds with new ones of others for that long.
+        """
+        now = asyncio.get_running_loop().time()
+        if not now < self._retry_at <= now + 1.5 * delay:
+            self._retry_at = now + delay * random.uniform(0.5, 1.5)
+        return self._retry_at - now
 
     def _report_age(self) -> None:
         now = asyncio.get_running_loop().time()

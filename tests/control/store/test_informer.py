@@ -355,6 +355,25 @@ def test_after_an_outage_it_pauses_only_once(seed):
     simulate(main, seed=seed, history=2)
 
 
+@pytest.mark.parametrize("outage_s", [10, 30, 120])
+def test_after_an_outage_all_watches_return_together(outage_s):
+    async def main(store, connection, follower):
+        await asyncio.sleep(10)
+        connection.is_down = True
+        connection.interrupt()
+        await asyncio.sleep(outage_s)
+
+        connection.requests.clear()
+        connection.is_down = False
+        opened = set()
+        for _ in range(460):  # the longest pause is 45 s
+            await asyncio.sleep(0.1)
+            opened.add(connection.requests["watch"])
+        assert opened - {0} == {len(KINDS)}
+
+    simulate(main)
+
+
 def test_learning_never_brings_a_deleted_object_back():
     async def main(store, connection, follower):
         created = await store.create(vpc(finalizers=("x",)))
