@@ -19,12 +19,12 @@ from juneau.control.api.watch_selectors import EVERYTHING
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.informer import Informer
-from juneau.control.store.interface import StoreError
+from juneau.control.store.interface import NotFound, StoreError
 from juneau.node.cni.install import CONFIGURATION
 from juneau.node.cni.settings import CniSettings
 from juneau.node.cni.startup_taint import admit_pods
 from juneau.node.process.run import check_permissions
-from juneau.node.sync import view_builder, watch_scope
+from juneau.node.sync import name_barrier, view_builder, watch_scope
 from tests.control.controller_manifests import NETWORK_ENDPOINT
 from tests.control.installed import DEPLOY, Installed
 from tests.waiting import until, wait_until
@@ -86,6 +86,9 @@ async def test_a_node_reads_what_it_needs(installed: Installed):
         for kind in (*view_builder.KINDS, NetworkEndpoint):
             for selector in watch_scope.selectors("n1").get(kind, [EVERYTHING]):
                 assert (await node.list(kind, selector)).resource_version
+        for kind in name_barrier.DEPENDENTS:
+            with pytest.raises(NotFound):  # and not Refused
+                await node.get(kind, "absent", "default" if kind.namespaced else "")
 
 
 def bound_to_pod(installed: Installed) -> tuple[str, ...]:

@@ -25,6 +25,7 @@ class Watcher:
     def __init__(self, store: Any, maps: dict[str, Any]) -> None:
         self.store, self.maps, self.watch = store, maps, store.watch
         self.current_version = store.current_version
+        self.get = store.get
         self.listed: list[str] = []
         self.may_list = asyncio.Event()
         self.may_list.set()

@@ -182,13 +182,16 @@ subjects: [{kind: ServiceAccount, name: juneau-webhook, namespace: juneau-system
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: juneau-node}
-rules:
+rules:  # with `get`, a node checks its cache when a name is reused
 - apiGroups: [""]
-  resources: [namespaces, nodes, pods, services]
+  resources: [nodes, pods]
   verbs: [list, watch]
+- apiGroups: [""]
+  resources: [namespaces, services]
+  verbs: [get, list, watch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
-  verbs: [list, watch]
+  verbs: [get, list, watch]
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [list, watch]
@@ -209,10 +212,7 @@ rules:
   - transitgatewayroutetables
   - vpcendpoints
   - vpcs
-  verbs: [list, watch]
-- apiGroups: [juneau.loutres.me]  # only for their uids, before the first Pod of a Subnet is connected
-  resources: [subnets, vpcs]
-  verbs: [get]
+  verbs: [get, list, watch]
 - apiGroups: [""]  # only for juneau's taint, labels and proof on its own Node
   resources: [nodes]
   verbs: [get, patch]

@@ -13,6 +13,7 @@ A change here must keep these rules:
 
 - A deletion is never skipped. Names and ids are reused, and what the node keeps for a deleted object must not
   pass to its successor. Nor may a concurrent worker apply a deleted object after its successor.
+- An object with a reused name is applied only after the changes of all that named its predecessor.
 - A new Pod is connected only after its own Subnet, Vpc and policies have been applied.
 - An object that fails, or a tenant with a backlog, does not delay the others.
 """
@@ -51,6 +52,7 @@ from juneau.node.features.routes import TABLES_BY_VPC
 from juneau.node.linux.rule_keeper import Check
 from juneau.node.node import Node
 from juneau.node.sync import applied_state, view_builder, watch_scope
+from juneau.node.sync.name_barrier import NameBarrier
 from juneau.node.sync.policy_barrier import PolicyBarrier
 from juneau.node.sync.programming_latency import TimedQueue
 from juneau.node.sync.tenancy_service_recheck import TenancyChanges
@@ -121,6 +123,7 @@ class NodeReconciler:
         self._watches = WatchUpdater(self._informer, self._watch_scope, self._queue)
         self._tenancy_changes = TenancyChanges(self._informer.objects, tenancy, self._queue.add)
         self.policy_barrier = PolicyBarrier(self._informer, self._queue.add)
+        self._name_barrier = NameBarrier(store, self._informer.objects, self._queue.add)
 
         self._nics: dict[Key, Nic] = {}
         self._deleted: dict[Key, dict[str, str]] = {}
@@ -240,6 +243,7 @@ class NodeReconciler:
 
         self._tenancy_changes.on_change(old, new)
         self.policy_barrier.on_change(old, new)
+        self._name_barrier.on_change(old, new)
         if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
             self._record_deletion(old)
         for pod in self._pods_with_stale_identity(old, new):
@@ -349,6 +353,7 @@ class NodeReconciler:
                     await self._resync_early.wait()
             self._resync_early.clear()
 
+            await self._name_barrier.prune()
             if self._watches_only_used_vpcs:
                 await self._watches.review()
             await self._restore()  # first, because the resync needs the link to the host
@@ -487,9 +492,16 @@ class NodeReconciler:
                 with postponed(PlaneError, errors):
                     await self._remove(in_view)
 
+        if resource is not None and not self._is_gone(resource):
+            stale = await self._name_barrier.stale_dependent(resource)
+            if stale:
+                raise _NotYet(f"{stale} may be meant for an earlier {key}")
+
+        keeps_earlier_version = False
         for kind in kinds:
             source = sources[kind.resource.__name__]
             if source is not None and kind.condition and is_outdated(source, kind.condition):
+                keeps_earlier_version = True
                 continue  # the earlier version stays until the controller decides about this one
             with postponed(PlaneError, errors):
                 wanted = None if source is None else kind.make(source, objects, view)
@@ -498,6 +510,11 @@ class NodeReconciler:
                     await self._put(wanted, source)
                 elif in_view:
                     await self._remove(in_view)
+
+        if key.kind == res.Pod.__name__:
+            self._name_barrier.mark_interface_applied(key, sources["NetworkInterface"])
+        elif not keeps_earlier_version:
+            self._name_barrier.mark_applied(key, resource)
 
         if errors:
             raise errors[0]
@@ -511,10 +528,15 @@ class NodeReconciler:
             for table in list(view[TABLES_BY_VPC].get(item.name, {}).values()):
                 await self._remove(table)
 
+        is_new_subnet = isinstance(item, Subnet) and item.name not in view.subnets
         async with self._id_lock(item):
             has_id = await self._free_id(item, source)
             if has_id and not self._is_gone(source):
                 await self._node.put(item)
+
+        if is_new_subnet:  # Pods that have waited for it need not wait for their next retry too
+            for endpoint in self._informer.objects.referring(NetworkEndpoint, source):
+                self._queue.add(endpoint.key)
 
     async def _remove(self, item: Named) -> None:
         async with self._id_lock(item):

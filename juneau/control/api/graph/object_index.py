@@ -19,6 +19,7 @@ from juneau.control.api.resources import (
     DNSRecord,
     DNSZone,
     Key,
+    Namespace,
     NATGateway,
     NetworkInterface,
     NetworkPolicy,
@@ -32,6 +33,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcEndpoint,
 )
+from juneau.control.api.resources.core import CONSUMERS
 from juneau.control.api.resources.meta import ALLOCATED
 from juneau.model import probe_ports
 
@@ -71,6 +73,10 @@ class Objects:
         """The Pods that are bound to a node, by its name."""
         self._components: dict[str, dict[Key, None]] = {}
         """juneau's own Pods, by `Pod.component`."""
+        self._labelled: dict[str, dict[Key, None]] = {}
+        """The Namespaces whose label names a Subnet, by that name."""
+        self._with_consumers: dict[Key, None] = {}
+        """The Services with a list of consumers. Its names are not indexed, because no quota limits them."""
         self.ranges = CidrIndex()
         """The CIDRs of Subnets and endpoint pools. Code outside this class must only read them."""
 
@@ -97,6 +103,17 @@ class Objects:
 
     def count_referring(self, kind: type[Resource], target: Resource | Key) -> int:
         return len(self._referring.get((target if isinstance(target, Key) else target.key, kind), ()))
+
+    def granting(self, target: Key) -> list[Resource]:
+        """Return the objects that name `target` without a reference: the Namespaces with a Subnet in their
+        label, or the Services with a Vpc among their consumers. The latter takes a scan of all such lists.
+        """
+        if target.kind == Subnet.__name__:
+            return [self._objects[Namespace][key] for key in self._labelled.get(target.name, ())]
+        if target.kind == Vpc.__name__:
+            services = (cast("Service", self._objects[Service][key]) for key in self._with_consumers)
+            return [each for each in services if each.lists_consumer(target.name)]
+        return []
 
     def inside(self, kind: type[_Inside], namespace: str) -> list[_Inside]:
         return cast(
@@ -190,6 +207,11 @@ class Objects:
         if isinstance(new, Service | NetworkInterface | NetworkPolicy | ClusterNetworkPolicy):
             self._inside.setdefault((type(new), new.namespace), {})[new.key] = None
 
+        if isinstance(new, Namespace) and new.is_confined:
+            self._labelled.setdefault(new.subnet, {})[new.key] = None
+        if isinstance(new, Service) and new.metadata.annotation(CONSUMERS):
+            self._with_consumers[new.key] = None
+
         if isinstance(new, Pod):
             if new.pinned_address:
                 self._pinned.setdefault((new.subnet, new.pinned_address), {})[new.key] = None
@@ -222,6 +244,9 @@ class Objects:
         for owner in old.owners:
             _discard(self._owned, owner.uid, old.key)
         _discard(self._inside, (type(old), old.namespace), old.key)
+        if isinstance(old, Namespace):
+            _discard(self._labelled, old.subnet, old.key)
+        self._with_consumers.pop(old.key, None)
         if isinstance(old, Pod):
             _discard(self._pinned, (old.subnet, old.pinned_address), old.key)
             _discard(self._probed, old.namespace, old.key)

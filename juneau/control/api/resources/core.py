@@ -43,6 +43,8 @@ NODE_PROOF: Final = f"{ANNOTATION}proof"
 NODE_ABSENT: Final = f"{ANNOTATION}absent"
 """The key of the label by which the controller keeps the scheduler from choosing a Node without juneau."""
 SYSTEM_NAMESPACE: Final = "juneau-system"
+CONSUMERS: Final = "shared-service-allowed-consumer-vpcs"
+"""The annotation that lists the Vpcs which may call a shared Service."""
 REVOKED: Final = "Revoked"
 """The value of a namespace's label `subnet` that denies the namespace every Vpc. No Subnet has this name,
 because names are in lower case.
@@ -407,7 +409,11 @@ class Service(BuiltinResource):
 
     @property
     def allowed_consumers(self) -> frozenset[str]:
-        return policy.parse_consumers(self.metadata.annotation("shared-service-allowed-consumer-vpcs"))
+        return policy.parse_consumers(self.metadata.annotation(CONSUMERS))
+
+    def lists_consumer(self, vpc: str) -> bool:
+        # Searching the text first saves parsing long lists.
+        return vpc in self.metadata.annotation(CONSUMERS) and vpc in self.allowed_consumers
 
     @property
     def caller_addresses(self) -> bool:
