@@ -1,4 +1,4 @@
-"""Run drawn histories on three node daemons of this checkout, as root. The first finding ends the run."""
+"""Run the stored histories and drawn ones on three node daemons, as root. The first finding ends the run."""
 
 import argparse
 import logging
@@ -18,6 +18,7 @@ from tests.histories.draw import Draw
 from tests.histories.rig.cluster import CONTROLLER, Cluster
 
 _COMMAND = "python -m tests.histories"
+_STORED = Path(__file__).parent / "stored"
 
 
 def main():
@@ -35,8 +36,16 @@ def main():
     with ExitStack() as cleanup:
         cluster = Cluster(cleanup, options.out)
         cluster.start()
+        if not options.replay:
+            for file in sorted(_STORED.glob("*.jsonl")):
+                if not _play(Checker(cluster, counts), file.stem, _read_history(file), options):
+                    return 1
+
         for seed in range(options.seed, options.seed + options.histories):
-            if not _play(Checker(cluster, counts), seed, options):
+            checker = Checker(cluster, counts)
+            name = "replay" if options.replay else f"seed-{seed}"
+            draw = Draw(seed, checker.timeline, checker.world.sandboxes)
+            if not _play(checker, name, options.replay or draw.history(options.rounds), options):
                 return 1
             counts["histories without a finding"] += 1
             if time.monotonic() > deadline:
@@ -47,10 +56,8 @@ def main():
     return 0
 
 
-def _play(checker, seed, options):
+def _play(checker, name, history, options):
     """Play and store one history. Return whether it had no finding."""
-    name = "replay" if options.replay else f"seed-{seed}"
-    history = options.replay or Draw(seed, checker.timeline, checker.world.sandboxes).history(options.rounds)
     file = options.out / f"{name}.jsonl"
     began = time.monotonic()
     try:

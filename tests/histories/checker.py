@@ -77,14 +77,12 @@ class Checker:
             self.world.heal()
         self.world.wait()
 
-        self._judge.previous_release_nodes |= self._previous_release_nodes()
         flows = self._wait_for_agreement()
         self._check_traces(flows)
         self._hold_some(flows)
         self._forbidden.send()
 
         self.timeline.mark_settled()
-        self._judge.previous_release_nodes = self._previous_release_nodes()
         self._counts["checks"] += 1
 
     def _previous_release_nodes(self):

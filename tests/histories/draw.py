@@ -10,7 +10,7 @@ from itertools import combinations, count
 
 from tests.histories.model import addresses as at
 from tests.histories.model.config import DEFAULT
-from tests.histories.model.services import snat_cidr
+from tests.histories.model.services import service_of, snat_cidr
 
 _VPCS = ["red", "blue", "green", "grey"]
 """Each has a namespace of its name."""
@@ -54,6 +54,7 @@ class Draw:
         usual_weights = {
             self.add_tenant: 1,
             self.replace_tenant: 1.5,
+            self.reinstall_tenant: 3,
             self.put_vpc: 3,
             self.revoke_namespace: 1,
             self.add_subnet: 2,
@@ -174,15 +175,46 @@ class Draw:
     def replace_tenant(self):
         vpc = self._any("Vpc").name
         cidrs = self._cidrs(vpc)
+        yield from self._delete_tenant(vpc, self._some(["Service"], 0.7))
+        yield from self.add_tenant(self._one([None, *cidrs, *cidrs]))
+
+    def reinstall_tenant(self):
+        """Remove a tenant with all grants, and bring back its names and addresses, while one watch lags."""
+        subnet = self._mostly_of_provider("Subnet")
+        vpc = subnet.vpc
+        before = self._now
+        node = self._one(at.NODES)
+        kind = self._one(["VpcEndpoint", "VpcEndpoint", "Service", "Service", "NATGateway"])
+        yield ["delay", node, kind, self._chance(0.3)]
+
+        for endpoint in before.all("VpcEndpoint"):
+            if service_of(before, endpoint) in before.of_vpc("Service", vpc):
+                yield ["delete", "VpcEndpoint", endpoint.name]
+        for service in before.all("Service"):
+            if vpc in service.spec["consumers"]:
+                yield self._edit("Service", service.name, shared=False, consumers=[])
+        yield from self._delete_tenant(vpc, ["Service"])
+
+        yield ["put", "Vpc", vpc, before.spec("Vpc", vpc)]
+        for each in before.of_vpc("Subnet", vpc):
+            yield ["put", "Subnet", each.name, {"vpc": vpc, "cidr": each.spec["cidr"]}]
+        for each in before.of_vpc("Service", vpc):
+            yield ["put", "Service", each.name, each.spec | {"shared": False}]
+        for each in before.of_vpc("NATGateway", vpc):
+            yield ["put", "NATGateway", each.name, {"vpc": vpc, "allowedDomains": _DOMAINS[:1]}]
+            yield from self._add_routes(vpc, [at.ANYWHERE], "natGateway", each.name)
+        yield from self.start_pod(subnet, node)
+        yield from self.start_pod(subnet)  # waiting for this one gives the first one time to start
+
+    def _delete_tenant(self, vpc, further_kinds):
         for subnet in self._now.of_vpc("Subnet", vpc):
             yield from self._delete_subnet(subnet.name)
-        for kind in _KINDS_OF_A_VPC + self._some(["Service"], 0.7):
+        for kind in _KINDS_OF_A_VPC + further_kinds:
             for each in self._now.all(kind):
                 is_main_table = (kind, each.name) == ("RouteTable", vpc)
                 if vpc in (each.vpc, each.spec.get("zone"), *each.vpc_lives) and not is_main_table:
                     yield ["delete", kind, each.name]
         yield ["delete", "Vpc", vpc]
-        yield from self.add_tenant(self._one([None, *cidrs, *cidrs]))
 
     def put_vpc(self, vpc=None):
         vpc = vpc or self._any("Vpc").name

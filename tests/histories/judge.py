@@ -5,16 +5,16 @@ traffic must equal the model: what is allowed passes, and what is revoked has en
 """
 
 from dataclasses import replace
-from itertools import islice, pairwise, product
+from itertools import islice, product
 
 from tests.histories.excuses import Excuse
 from tests.histories.model import policies
-from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, inside
+from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, inside, node_at
 from tests.histories.model.config import DEFAULT, Config, Grade
 from tests.histories.model.paths import CallerRange, paths, service_dialled_by
 from tests.histories.model.probes import Probe
 from tests.histories.model.routes import route
-from tests.histories.model.services import provider_spec, selected_pods
+from tests.histories.model.services import selected_pods
 from tests.histories.steps import Finding
 
 _MIXTURES = 3_000
@@ -25,8 +25,6 @@ class Judge:
     def __init__(self, timeline, counts, caller_ranges_of):
         """`caller_ranges_of` takes the life of a Vpc. Ranges are random, so the model cannot know them."""
         self._caller_ranges_of = caller_ranges_of
-        self.previous_release_nodes = set()
-        """The nodes that have run the previous release since the nodes last agreed."""
         self._timeline = timeline
         self._counts = counts
         self._allowed = set()
@@ -75,25 +73,28 @@ class Judge:
             self._allowed.add(key)
         elif is_reply and any(self._may_open_in_reverse(config, flow, server, source) for config in recent):
             pass
+        elif any(self._is_reply_to_receiver(config, flow, server, source) for config in recent):
+            self._counts["replies that match another flow"] += 1
         elif any(self._may_be_reversed(config, flow, server, source) for config in recent):
             self._count(Excuse.UDP_BEFORE_FIRST_POLICY)
         elif server == OUTSIDE and self._may_take_pod_for_ordinary(flow.probe):
             self._count(Excuse.POD_TAKEN_FOR_ORDINARY)
-        elif self._may_use_former_provider(flow.probe, server):
+        elif not (lacking := self._lacking_in_all_mixtures(flow.probe, server, source)):
+            self._count(Excuse.MIXED_VERSIONS)
+            self._allowed.add(key)
+        elif self._meets_fault_of_previous_release(flow.probe, server, source):
             self._count(Excuse.PREVIOUS_RELEASE)
-        elif lacking := self._lacking_in_all_mixtures(flow.probe, server, source):
+            self._allowed.add(key)
+        else:
             what = "a reply came from" if is_reply else "a request reached"
             where = f"{self._timeline.describe(server)} (client {source})"
             raise Finding(f"isolation: {what} {where} without {lacking}: {self.describe(flow)}")
-        else:
-            self._count(Excuse.MIXED_VERSIONS)
-            self._allowed.add(key)
 
-    def _lacking_in_all_mixtures(self, probe, server, source):
+    def _lacking_in_all_mixtures(self, probe, server, source, *, by_name=False):
         """Return the permission that no view of a node gives, or None. Two nodes may have different views."""
 
         def is_possible(place, other_place, holds):
-            views = islice(self._timeline.mixtures(place, other_place), _MIXTURES)
+            views = islice(self._timeline.mixtures(place, other_place, by_name=by_name), _MIXTURES)
             return any(
                 holds(path) for view in views for path in self.matching_paths(view, probe, server, source)
             )
@@ -106,22 +107,13 @@ class Judge:
             return "an ingress rule"
         return None
 
-    def _may_use_former_provider(self, probe, server):
-        """Whether the client's node runs 0.7.0, and the server's Vpc has just stopped being a provider. That
-        release keeps the earlier paths until the controller acts, but without caller addresses.
-        """
+    def _meets_fault_of_previous_release(self, probe, server, source):
+        """A node of 0.8.0 applies to a new Vpc what was meant for an earlier one of its name."""
         client = self._timeline.pods.get(probe.sender)
-        backend = self._pod_in_subnet(server)
-        if not (client and backend and client.node in self.previous_release_nodes):
+        routing_nodes = client.node if client else probe.sender, node_at(probe.address)
+        if not any(config.get("OldNode", node) for config in self._timeline.recent for node in routing_nodes):
             return False
-
-        for before, after in pairwise(self._timeline.recent):
-            has_stopped = provider_spec(before, backend.vpc) and not provider_spec(after, backend.vpc)
-            if has_stopped and any(
-                path.receiver == server and path.grade for path in paths(before, probe, True)
-            ):
-                return True
-        return False
+        return not self._lacking_in_all_mixtures(probe, server, source, by_name=True)
 
     def _may_take_pod_for_ordinary(self, probe):
         """Whether the probe goes to a Service of the cluster network that selects a Pod of a Vpc."""
@@ -140,6 +132,18 @@ class Judge:
             return False
         reverse = Probe(server, source, _ANY_CLIENT_PORT, "udp")
         return bool(self._grade(config, reverse, flow.probe.sender, flow.probe.address))
+
+    def _is_reply_to_receiver(self, config, flow, receiver, source):
+        """Whether a stray datagram has followed its route, and matches the receiver's own steady flow.
+
+        All steady flows have one client port. So if a route moves between two Pods with one address, a reply
+        for either is a valid reply for the other, and needs no rule of a policy.
+        """
+        sender, address, _, protocol = flow.probe
+        if (flow.role, protocol) != ("stray", "udp"):
+            return False
+        is_routed = any(path.route for path in self.matching_paths(config, flow.probe, receiver, source))
+        return is_routed and bool(self._grade(config, Probe(receiver, source, PORT, "udp"), sender, address))
 
     def _may_be_reversed(self, config, flow, server, source):
         """Whether each Pod that denies the flow may take its server for the opener, and would allow that."""
@@ -242,11 +246,7 @@ class Judge:
 
     def _excuse_for(self, flow):
         client = self._timeline.pods.get(flow.probe.sender)
-        if client is None:
-            return None
-        if self._meets_fault_of_previous_release(flow, client):
-            return Excuse.PREVIOUS_RELEASE
-        if not flow.is_held:
+        if client is None or not flow.is_held:
             return None
 
         recent = self._timeline.recent
@@ -256,26 +256,6 @@ class Judge:
         if len({"allowedDomains" in target.spec for via, target in routes if via == "natGateway"}) > 1:
             return Excuse.DOMAINS_CHANGED
         return None
-
-    def _meets_fault_of_previous_release(self, flow, client):
-        """These are the faults of 0.7.0 that the changelog lists as fixed."""
-        recent = self._timeline.recent
-
-        # Each Deny rule of a ClusterNetworkPolicy matches caller addresses.
-        if any(config.all("ClusterNetworkPolicy") for config in recent):
-            for path in paths(self._timeline.now, flow.probe, True):
-                backend = self._timeline.pods.get(path.receiver)
-                if isinstance(path.source, CallerRange) and backend.node in self.previous_release_nodes:
-                    return True
-
-        if not flow.is_held or client.node not in self.previous_release_nodes:
-            return False
-        if self._is_denied(flow):  # A client that only reads is not reset.
-            return flow.role == "reading"
-
-        # A connection ends when its routes change.
-        tables = {config.spec("Subnet", client.subnet).get("routeTable", client.vpc) for config in recent}
-        return len({(name, config.get("RouteTable", name)) for config in recent for name in tables}) > 1
 
 
 def _with_backends_of(earlier, config):

@@ -99,18 +99,62 @@ def test_allowed_traffic_must_pass(example, judge):
     assert judge.probe_difference(flow, tick=2) == "allowed traffic fails"
 
 
-@pytest.mark.parametrize(("old_node", "is_excused"), [("one", True), ("two", False)])
-def test_the_previous_release_excuses_only_the_readers_on_its_node(example, judge, old_node, is_excused):
-    example.put("Vpc", "red", {"service": {"provider": {"natSourceSubnet": "red"}}})
-    service = {"namespace": "red", "name": "web"}
-    example.put("VpcEndpoint", "web", {"vpc": "default", "service": service, "address": "10.79.0.2"})
-    example.client = example.add_pod("default", "10.244.1.2")
-    example.mark_settled()
-    flow = flow_to(example, "10.79.0.2", 80, role="reading")
+def add_provider(example, name, cluster_ip):
+    """Add a Vpc with the Service `web`, and return its Pod."""
+    service = {"consume": True, "provider": {"natSourceSubnet": name}}
+    example.put("Vpc", name, {"service": service, "endpointPool": {"cidrs": ["10.90.0.0/28"]}})
+    example.put("Subnet", name, {"vpc": name, "cidr": "10.80.0.0/24"})
+    example.put("Service", f"{name}/web", {"vpc": name, "app": "web", "clusterIP": cluster_ip})
+    return example.add_pod(name, SERVER)
 
-    example.change_pod(example.server, app="db")
-    judge.previous_release_nodes = {old_node}
-    assert (judge.held_difference(flow, tick=2, healed_tick=2) is None) == is_excused
+
+def endpoint_spec(vpc, namespace):
+    return {"vpc": vpc, "address": "10.90.0.2", "service": {"namespace": namespace, "name": "web"}}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "grant", "client", "address"),
+    [
+        ("VpcEndpoint", "e", endpoint_spec("pr", "bank"), "pr", "10.90.0.2"),
+        ("VpcEndpoint", "e", endpoint_spec("bank", "pr"), "bank", "10.90.0.2"),
+        ("Service", "pr/web", {"shared": True}, "bank", "10.96.0.22"),
+        ("Service", "bank/web", {"shared": True, "consumers": ["pr"]}, "pr", "10.96.0.21"),
+    ],
+)
+@pytest.mark.slow
+def test_only_the_previous_release_may_give_a_withdrawn_grant_to_the_next_tenant(
+    example, judge, kind, name, grant, client, address
+):
+    bank = add_provider(example, "bank", "10.96.0.21")
+    old = add_provider(example, "pr", "10.96.0.22")
+    example.put(kind, name, example.now.spec(kind, name) | grant)
+    example.mark_settled()
+
+    for each in (kind, name), ("Pod", old), ("Service", "pr/web"), ("Subnet", "pr"), ("Vpc", "pr"):
+        example.delete(*each)
+    new = add_provider(example, "pr", "10.96.0.23")
+    sender, receiver = (bank, new) if client == "bank" else (new, bank)
+    flow = Flow(Probe(sender, address, 80, "tcp"))
+
+    example.put("OldNode", "two", {})
+    with pytest.raises(Finding, match="without a path"):
+        judge.check_payload(flow, receiver, "10.80.0.5")
+
+    example.put("OldNode", "one", {})  # that of the client
+    judge.check_payload(flow, receiver, "10.80.0.5")
+
+
+def test_a_stray_reply_passes_a_policy_only_if_the_receiver_may_call_its_sender(example, judge):
+    stray = Flow(Probe(example.server, CLIENT, 32_768, "udp"), "stray")
+    clients = {"podSelector": {"matchLabels": {"app": "client"}}}
+    example.put("NetworkPolicy", "red/deny", clients | {"policyTypes": ["Ingress"]})
+    example.mark_settled()
+    judge.check_payload(stray, example.client, SERVER)
+
+    example.put("NetworkPolicy", "red/deny", clients | {"policyTypes": ["Ingress", "Egress"]})
+    example.mark_settled()
+    with pytest.raises(Finding, match="without an ingress rule"):
+        judge.check_payload(stray, example.client, SERVER)
 
 
 def test_the_reader_of_a_removed_backend_must_be_reset(example, judge):

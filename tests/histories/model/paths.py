@@ -109,11 +109,10 @@ def _through_gateway(config, probe, pod, gateway):
         via = "egressAddress"
         source = address
 
-    routed = Grade.MUST
     if _is_routed(config, probe.address):
-        if not config.get("OldNode", pod.node):
-            return
-        routed = Grade.MAY  # 0.7.0 sends it to the network outside
+        return
+
+    routed = Grade.MUST
     if "allowedDomains" in gateway.spec:
         patterns = names.patterns_at_port(gateway.spec["allowedDomains"], probe.port)
         granting = names.granting_names(pod.vpc, patterns, probe.address)
@@ -216,8 +215,7 @@ def _from_cluster_network(config, probe, is_open, node, own_address):
     if service := _dialled_service(config, probe, DEFAULT, "vpcEndpoint"):
         yield from _through_cluster_endpoint(config, probe, is_open, node, service)
     elif opened := [*_to_cluster_port(config, probe), *_to_served_cluster_ip(config, probe, is_open, node)]:
-        for path in opened:  # 0.7.0 has neither
-            yield path._replace(route=Grade.MAY) if config.get("OldNode", node) else path
+        yield from opened
     elif at.node_at(probe.address) == node:
         yield from _to_node_port(config, probe, is_open, own_address, is_in_cluster=True)
     else:  # the rig's CNI plugin masquerades

@@ -5,6 +5,9 @@ from dataclasses import replace
 from itertools import count, permutations
 
 from tests.histories.model.config import DEFAULT, Config, Object, Pod
+from tests.histories.model.services import service_of
+
+_WITH_VPC_UID = "Subnet", "RouteTable"
 
 
 class Timeline:
@@ -53,14 +56,15 @@ class Timeline:
     def describe(self, place):
         return str(self.pods.get(place, place))
 
-    def mixtures(self, place, other_place):
+    def mixtures(self, place, other_place, *, by_name=False):
         """Yield, without end, views that the node of `place` may have: each object in a recent version.
 
         Two things never mix. What was written for one life of a Vpc does not apply to another. And the node
-        has every policy that is older than its Pod.
+        has every policy that is older than its Pod. With `by_name`, the first holds only for the kinds that
+        have their Vpc's uid.
         """
         ends = [self.pods[each] for each in (place, other_place) if each in self.pods]
-        versions = self._recent_versions(place, ends)
+        versions = self._recent_versions(place, ends, by_name)
         identities = {pod.life: self._identities(pod) for pod in ends}
         chance = random.Random(0)
         while True:
@@ -71,14 +75,15 @@ class Timeline:
                 chosen = chance.choice(choices)
                 if chosen is None and not omits_objects and not kind.endswith("Policy"):
                     chosen = chance.choice([each for each in choices if each] or [None])
-                if chosen and _is_for_vpcs(chosen, kinds["Vpc"]):
+                fits_any_life = by_name and kind not in _WITH_VPC_UID
+                if chosen and (fits_any_life or _is_for_vpcs(chosen, kinds["Vpc"])):
                     kinds.setdefault(kind, {})[name] = chosen
             for life, choices in identities.items():
                 labelled, listed = chance.choices(choices, k=2)
                 kinds["Pod"][life] = replace(labelled, listed_app=listed.app, state=listed.state)
             yield Config(kinds)
 
-    def _recent_versions(self, place, ends):
+    def _recent_versions(self, place, ends, by_name):
         """Return the versions of each object by kind and name, Vpcs first. None stands for its absence."""
         since_creation = self.configs[max(self.settled_version, self._created_at.get(place, 0)) :]
         own_lives = {("Vpc", pod.vpc): pod.vpc_life for pod in ends}
@@ -88,7 +93,11 @@ class Timeline:
         for kind in ["Vpc", *sorted(self.now.kinds.keys() - {"Vpc", "Pod"})]:
             configs = since_creation if kind.endswith("Policy") else self.recent
             for name in sorted({name for config in configs for name in config.names(kind)}):
-                found = list(dict.fromkeys(config.get(kind, name) for config in configs))
+                if by_name:
+                    found = [config.get(kind, name) for config in configs]
+                else:
+                    found = [_meant_for(ends, config, kind, name) for config in configs]
+                found = list(dict.fromkeys(found))
                 if life := own_lives.get((kind, name)):
                     found = [each for each in found if each and each.life == life] or [None]
                 if kind == "VpcEndpoint":  # nodes read its address from the status
@@ -110,6 +119,22 @@ def owning_vpcs(kind, spec):
     if kind == "Service" or spec.get("vpc") == DEFAULT:
         return []
     return [spec["vpc"]] if "vpc" in spec else spec.get("vpcs", [])
+
+
+def _meant_for(pods, config, kind, name):
+    """Return an object of `config`, or None if it there opens a path for another life of these Pods' Vpcs."""
+    found = config.get(kind, name)
+    named_vpcs = []
+    if found and kind == "Service":
+        named_vpcs = [found.vpc, *found.spec.get("consumers", ())]
+    elif found and kind == "VpcEndpoint" and (service := service_of(config, found)):
+        named_vpcs = [service.vpc]
+
+    for pod in pods:
+        vpc = config.get("Vpc", pod.vpc)
+        if pod.vpc in named_vpcs and vpc and vpc.life != pod.vpc_life:
+            return None
+    return found
 
 
 def _is_for_vpcs(written, vpcs):
