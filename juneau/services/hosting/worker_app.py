@@ -203,9 +203,7 @@ class _Requests:
 
 
 class _UvicornSite(Site):
-    """It is also the `ServerState` of its protocols. A `uvicorn.Server` would wake ten times a second in each
-    VPC, to update the Date header.
-    """
+    """It has no `uvicorn.Server`, which would wake ten times a second in each VPC, for the Date header."""
 
     _default_port = Interface.ASGI.port
 
@@ -216,30 +214,40 @@ class _UvicornSite(Site):
         self._lifespan_state = lifespan_state
         self._requests = requests
         self._service = service
-
-        self.total_requests = 0
-        self.connections: set[Any] = set()
-        self.tasks: set[asyncio.Task[None]] = set()
-
-    @property
-    def default_headers(self) -> list[tuple[bytes, bytes]]:
-        return [(b"date", _http_date(int(time.time()))), *self._config.encoded_headers]
+        self._state = _state_class()()
+        self._state.default_headers = config.encoded_headers
 
     def _protocol(self) -> asyncio.BaseProtocol:
         create: Callable[..., Any] = self._config.http_protocol_class
-        protocol = create(config=self._config, server_state=self, app_state=self._lifespan_state)
+        protocol = create(config=self._config, server_state=self._state, app_state=self._lifespan_state)
         protocol.app = self._requests.run
         return web_servers.attach_caller(protocol, service=self._service)
 
     def _close_when_idle(self) -> None:
-        for connection in list(self.connections):
+        for connection in list(self._state.connections):
             connection.shutdown()
 
     def _tasks(self) -> list[asyncio.Task[None]]:
-        return list(self.tasks)
+        return list(self._state.tasks)
 
     def _has_responded(self, task: asyncio.Task[None]) -> bool:
         return web_servers.has_responded(self._requests.sends.get(task))
+
+
+@lru_cache(maxsize=1)
+def _state_class() -> type[uvicorn.server.ServerState]:
+    from uvicorn.server import ServerState
+
+    class DatedState(ServerState):
+        @property
+        def default_headers(self) -> list[tuple[bytes, bytes]]:
+            return [(b"date", _http_date(int(time.time()))), *self._headers]
+
+        @default_headers.setter
+        def default_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
+            self._headers = headers
+
+    return DatedState
 
 
 @lru_cache(maxsize=1)
