@@ -461,6 +461,12 @@ class ConnectionDataPump:
             self._call_protocol("resume_writing")
         self._is_yielding = False
 
+    def is_paused_for_room(self) -> bool:
+        """Return whether the protocol is paused by a full write buffer, and not only to let `drain` yield."""
+        if self._is_yielding and self.buffered() <= self.high_water:
+            return False
+        return self.protocol_paused
+
     def set_limits(self, high: Any, low: Any) -> None:
         self.high_water = high
         self.low_water = low

@@ -184,8 +184,8 @@ class TcpTransport(TransportInternals):
 
     @property
     def _protocol_paused(self) -> bool:  # type: ignore[override]
-        """Whether the protocol's writing is paused. `loop.sendfile` reads this."""
-        return self._pump.protocol_paused
+        """Whether a new protocol would get `resume_writing`. If so, that of `loop.sendfile` waits for it."""
+        return self._pump.is_paused_for_room()
 
     def write(self, data: BytesLike) -> None:
         if type(data) is not bytes and not isinstance(data, _BYTES_LIKE):
