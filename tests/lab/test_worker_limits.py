@@ -1,7 +1,9 @@
 """A worker frees its garbage, and at a limit it recovers or is restarted with the cause."""
 
+import re
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -54,8 +56,9 @@ def shared(tmp_path_factory):
     source.write_text(CACHES)
     services = *SERVICES[:2], f"--service={source}:Caches", f"--service={source}:wsgi"
     cli = LabCli(tmp_path_factory.mktemp("limits"))
-    pods = pod("blue1", "blue") + pod("green1", "green")
-    cli.up(TWO_VPCS + pods, *services, "--service-memory=eval-service=256")
+    pods = pod("blue1", "blue") + pod("blue2", "blue") + pod("green1", "green")
+    options = "--service-memory=eval-service=256", "--service-env=eval-service=RAYON_NUM_THREADS=7"
+    cli.up(TWO_VPCS + pods, *services, *options)
     yield cli
     cli.run("lab", "down")
 
@@ -73,6 +76,11 @@ def test_the_thresholds_of_the_collector_are_pythons_or_the_packages(shared):
     of_python = subprocess.check_output([sys.executable, "-c", f"{code}; print(result)"], text=True)
     assert run(shared, code) == of_python.strip()
     assert shared.ok_in_pod("blue1", "curl", "-s", "10.80.0.5:8000") == "1000000"
+
+
+def test_thread_pools_of_libraries_have_a_fixed_size_unless_the_package_sets_one(shared):
+    code = "import os; result = os.environ['OMP_NUM_THREADS'], os.environ['RAYON_NUM_THREADS']"
+    assert run(shared, code) == "('1', '7')"
 
 
 def test_what_a_deleted_vpc_held_is_freed(shared):
@@ -135,12 +143,28 @@ def test_metrics_show_a_full_worker_and_it_recovers_when_the_load_ends(shared, r
     assert worker(shared)["pid"] == pid
 
 
+HOLD_SESSIONS = """
+import socket, sys
+sessions = [socket.create_connection(("10.80.0.20", 7100)) for _ in range(200)]
+print("open", flush=True)
+sys.stdin.read()
+"""
+
+
 @pytest.mark.parametrize(("resource", "cause"), [("threads", "512 threads"), ("files", "4096 open files")])
-def test_a_worker_that_stays_full_is_restarted_with_the_cause(shared, resource, cause):
-    run(shared, FILL.format(take=TAKE[resource], checks=3))
+def test_a_worker_that_stays_full_without_clients_is_restarted_with_the_cause(shared, resource, cause):
+    command = sys.executable, "-I", "-c", HOLD_SESSIONS
+    with ExitStack() as clients:
+        for name in ("blue1", "blue2"):  # one Pod may open too few to explain the files
+            client = clients.enter_context(shared.start_in_pod(name, *command, stdin=subprocess.PIPE))
+            assert client.stdout.readline() == "open\n"
+        run(shared, FILL.format(take=TAKE[resource], checks=3))
+        wait_until(lambda: re.search(f"{cause} .* for 40[01] open connections", shared.log()))
+        assert f"worker.out_of_{resource}" not in worker(shared)["events"]
+
     wait_for_new_process(shared)
     assert worker(shared)["events"][f"worker.out_of_{resource}"] == 1
-    assert f" of {cause}" in shared.log()
+    assert re.search(f"stayed at its limit, .* of {cause}", shared.log())
 
 
 def test_a_worker_is_restarted_once_a_leak_leaves_no_room_for_a_request(shared):

@@ -16,6 +16,14 @@ from typing import Final
 
 TUNABLE: Final = "glibc.pthread.stack_cache_size=0"
 """The setting for GLIBC_TUNABLES without which the stacks of ended threads stay mapped, and count as used."""
+POOL_SIZES: Final = {
+    "OMP_NUM_THREADS": "1",  # also read by numpy's OpenBLAS, which maps 40 MiB for each thread
+    "RAYON_NUM_THREADS": "4",
+    "TOKIO_WORKER_THREADS": "4",
+    "POLARS_MAX_THREADS": "4",
+    "MALLOC_ARENA_MAX": "16",  # glibc allows 8 for each CPU, and each counts with the largest size it has had
+}
+"""Default variables for libraries that would size a pool by the node's CPUs, whatever the worker's limits."""
 _USED_STACK: Final = 256 << 10
 """The bytes of each thread's stack that count towards the limit."""
 _DEFAULT_STACK: Final = 8 << 20

@@ -21,8 +21,11 @@ class Worker:
     def __init__(self, resource, workers_of_user=1):
         self.resource = resource
         self.percent = 0
+        self.connections = 0
         self.reports = []
-        self.monitor = ResourceMonitor(self.measure, self.reports.append, workers_of_user)
+        self.monitor = ResourceMonitor(
+            self.measure, self.reports.append, workers_of_user, lambda: self.connections
+        )
 
     def measure(self, resource):
         return Usage(resource, self.percent, 100)
@@ -53,6 +56,24 @@ def test_a_full_worker_has_20_seconds_to_recover_each_time(worker):
     assert not worker.run(2, percent=50)
     assert not worker.run(20, percent=100)
     assert worker.run(2, percent=100)
+
+
+@pytest.mark.parametrize("resource", [Resource.FILES, Resource.THREADS])
+def test_a_worker_is_restarted_only_once_connections_no_longer_explain_its_usage(resource, caplog):
+    worker = Worker(resource)
+    worker.connections = 95
+    assert not worker.run(100, percent=100, error=ERRORS[resource])
+    assert caplog.text.count("for 95 open connections") == 1
+
+    worker.connections = 5
+    assert not worker.run(20, percent=100)
+    assert worker.run(2, percent=100)
+
+
+def test_connections_explain_no_memory():
+    worker = Worker(Resource.MEMORY)
+    worker.connections = 1000
+    assert worker.run(22, percent=100)
 
 
 def test_high_usage_is_no_reason_while_nothing_fails_for_it(worker):

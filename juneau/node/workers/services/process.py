@@ -27,6 +27,7 @@ from juneau.base.asyncio_helpers import first_of
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Mac
 from juneau.model.pod_identity import PodIdentity
+from juneau.netstack.tcp.states import CLOSE_WAIT, ESTABLISHED
 from juneau.node.base import python_gc_tuning
 from juneau.node.workers import nameservers, reload
 from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
@@ -187,8 +188,15 @@ class WorkerProcess(ServiceRunner):
     async def monitor_resources(self, memory: MemoryLimit) -> None:
         # Linux limits the threads of a user, and the workers of a package with a state directory have one.
         workers_of_user = self._config.shard.of if self._config.sandbox.state_user else 1
-        monitor = ResourceMonitor(partial(measure, memory), self._tell, workers_of_user)
+        monitor = ResourceMonitor(
+            partial(measure, memory), self._tell, workers_of_user, self._count_connections
+        )
         await first_of(monitor.run(), memory.follow_threads())
+
+    def _count_connections(self) -> int:
+        """Count the TCP connections that no service has closed yet."""
+        states = (conn.state for _, stack in self.stacks for conn in stack.stack.tcp.connections())
+        return sum(state in (ESTABLISHED, CLOSE_WAIT) for state in states)
 
     def _find_cluster_dns(self, view: ClusterView) -> None:
         is_in_lab = self._config.sandbox.netns is not None

@@ -5,6 +5,9 @@ though, the worker would fail the requests of all VPCs for ever, so the daemon m
 
 High usage alone is no reason: a large cache may be intended. And usage need not reach the limit, because it
 stops growing as soon as one request no longer fits. So the monitor also notes the errors that are logged.
+
+Nor are the files and threads of open connections a leak. A restart for them would let one tenant's idle
+sessions end those of all others.
 """
 
 from __future__ import annotations
@@ -26,12 +29,16 @@ from juneau.node.workers.messages import Report
 from juneau.node.workers.services import sandbox
 from juneau.node.workers.worker_metrics import FULL, NEAR_LIMIT, Resource, Usage
 
+log = logging.getLogger(__name__)
+
 CHECK_EVERY_S: Final = 2.0
 CHECKS_TO_RECOVER: Final = 10
 """The time that a burst of load has to end."""
 _REPEATED_FAILURES: Final = 3
 _REMEMBERED_CHECKS: Final = 300
 _MAX_CHAINED_ERRORS: Final = 32
+_PER_CONNECTION: Final = {Resource.MEMORY: 0, Resource.THREADS: 1, Resource.FILES: 4}
+"""How much an open connection of a client explains: for example a child process, its pipes and its pidfd."""
 
 
 class Pressure:
@@ -56,11 +63,17 @@ class Pressure:
 
 class ResourceMonitor:
     def __init__(
-        self, measure: Callable[[Resource], Usage], tell: Callable[[Report], None], workers_of_user: int = 1
+        self,
+        measure: Callable[[Resource], Usage],
+        tell: Callable[[Report], None],
+        workers_of_user: int = 1,
+        count_connections: Callable[[], int] = lambda: 0,
     ) -> None:
         """`workers_of_user` is the number of workers that share one limit of threads."""
         self._measure = measure
         self._tell = tell
+        self._count_connections = count_connections
+        self._logged_as_busy: set[Resource] = set()
         self._near_limit = dict.fromkeys(Resource, NEAR_LIMIT)
         self._near_limit[Resource.THREADS] /= workers_of_user
         self._pressure = {resource: Pressure() for resource in Resource}
@@ -90,12 +103,21 @@ class ResourceMonitor:
             self._reported[resource] = usage
         if usage.share < self._near_limit[resource]:
             pressure.clear()
+            self._logged_as_busy.discard(resource)
             return
 
         self._watch_log()
         failing_share = self._near_limit[resource] if has_logged_failure else FULL[resource]
         has_failed = usage.share >= failing_share
-        pressure.add(has_failed=has_failed)
+
+        connections = self._count_connections()
+        unexplained = usage.used - connections * _PER_CONNECTION[resource]
+        if unexplained >= self._near_limit[resource] * usage.limit:
+            pressure.add(has_failed=has_failed)
+        else:
+            pressure.clear()  # so the time to recover begins when the clients have left
+            if has_failed:
+                self._log_busy(usage, connections)
 
         # Garbage may hold the resource. Before a restart, a collection is worth any time that it takes.
         if pressure.is_lasting():
@@ -106,6 +128,15 @@ class ResourceMonitor:
             pressure.clear()
         elif has_failed:
             forced_collections.request()
+
+    def _log_busy(self, usage: Usage, connections: int) -> None:
+        if usage.resource not in self._logged_as_busy:
+            self._logged_as_busy.add(usage.resource)
+            log.warning(
+                "the worker is at its limit, with %s for %d open connections (lower tcp_limits.connections,"
+                " so that one VPC cannot use all)",
+                *(usage, connections),
+            )
 
     def _watch_log(self) -> None:
         """From now on, note the error of each log record, whatever handlers the package has configured.
