@@ -7,7 +7,11 @@ the test that needs it, and mark that test `slow`. A program that fails on the r
 
 import asyncio
 import contextvars
+import decimal
 import enum
+import io
+import logging
+import re
 import socket
 
 import pytest
@@ -113,6 +117,29 @@ def test_an_error_report_names_no_user_of_another_vpc(first_use):
         assert net.run(ask(service.name, b"bob\n"), on=net.pod("green")) == b"bob\n"
 
 
+@right_since("0.9.0", Reason.CORRECTED_RESULT)
+def test_the_warning_of_a_withheld_variable_names_a_place_that_works(caplog):
+    def round_half_up():
+        decimal.setcontext(decimal.Context(rounding=decimal.ROUND_HALF_UP))
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        @shared
+        async def money(self):
+            yield round_half_up()
+
+        async def start(self):
+            round_half_up()
+
+        async def handle_tcp(self, reader, writer):
+            writer.write(str(round(decimal.Decimal("2.665"), 2)).encode())
+
+    with ServiceNetwork(Shop) as net:
+        assert net.run(ask("shop"), on=net.pod("blue")) == b"2.67"
+    assert "`VpcService.start`" in caplog.text
+
+
 # Flow control
 
 
@@ -173,6 +200,20 @@ def test_a_loop_of_write_and_drain_ends_when_the_peer_has_closed():
         net.complete(asyncio.start_server(lambda _, writer: writer.close(), port=7000), on=net.host("server"))
         with pytest.raises(ConnectionError):
             net.run(upload(), on=net.host("client"))
+
+
+@right_since("0.9.0", Reason.RESTORED_BEHAVIOUR, raises=TimeoutError)
+def test_a_file_follows_many_small_writes():
+    async def export(reader, writer):
+        for _ in range(300):
+            writer.write(b"row\n")
+        await asyncio.get_running_loop().sendfile(writer.transport, io.BytesIO(b"file"))
+        await writer.drain()
+        writer.close()
+
+    with Network() as net:
+        net.complete(asyncio.start_server(export, port=7000), on=net.host("server"))
+        assert net.run(asyncio.wait_for(ask("server"), 60), on=net.host("client")) == b"row\n" * 300 + b"file"
 
 
 # Keepalive
@@ -329,6 +370,64 @@ def test_an_application_keeps_its_own_storage_key_and_the_arguments_of_its_acces
     client, *request = record.args
     assert client.removeprefix("10.80.0.10:").isdigit()
     assert request == ["GET", "/", "1.0", 200]
+
+
+async def not_found(scope, receive, send):
+    assert scope["type"] == "http"
+    await send({"type": "http.response.start", "status": 404})
+    await send({"type": "http.response.body"})
+
+
+async def serve_with_uvicorn(log, has_own_format):
+    import uvicorn
+
+    if has_own_format:
+        log.handlers[0].setFormatter(uvicorn.logging.AccessFormatter("%(client_addr)s,404"))
+    await uvicorn.Server(uvicorn.Config(not_found, "0.0.0.0", 7000, log_config=None)).serve()
+
+
+async def serve_with_hypercorn(log, has_own_format):
+    import hypercorn.asyncio
+
+    options = {"access_log_format": "%(h)s,%(s)s"} if has_own_format else {}
+    config = hypercorn.Config.from_mapping(bind="0.0.0.0:7000", accesslog=log, errorlog=None, **options)
+    await hypercorn.asyncio.serve(not_found, config)
+
+
+async def serve_with_aiohttp(log, has_own_format):
+    from aiohttp import web
+
+    options = {"access_log_format": "%a,%s"} if has_own_format else {}
+    runner = web.AppRunner(web.Application(), **options)
+    await runner.setup()
+    await web.TCPSite(runner, port=7000).start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("serve", [serve_with_uvicorn, serve_with_hypercorn, serve_with_aiohttp])
+@pytest.mark.parametrize(
+    ("has_own_format", "line"),
+    [
+        (False, r".* 404 .*vpc=blue"),
+        pytest.param(
+            True, r"10\.80\.0\.10(:\d+)?,404", marks=right_since("0.9.0", Reason.RESTORED_BEHAVIOUR)
+        ),
+    ],
+)
+def test_an_access_line_gets_its_vpc_only_in_the_default_format(
+    serve, has_own_format, line, caplog, monkeypatch
+):
+    log = logging.getLogger(serve.__name__.removeprefix("serve_with_") + ".access")
+    caplog.set_level("INFO", log.name)
+    output = io.StringIO()
+    monkeypatch.setattr(log, "handlers", [logging.StreamHandler(output)])
+
+    async def shop():
+        await serve(log, has_own_format)
+
+    with ServiceNetwork(shop) as net:
+        net.run(ask("shop", b"GET / HTTP/1.0\r\n\r\n"), on=net.pod("blue"))
+    assert re.fullmatch(line, output.getvalue().strip())
 
 
 # Workers

@@ -6,6 +6,7 @@ import logging
 
 import pytest
 import uvicorn
+from uvicorn.config import LOGGING_CONFIG
 from uvicorn.logging import AccessFormatter
 
 from juneau.services import VirtualService, VpcService, get_readiness, load_service, pod_of
@@ -115,7 +116,7 @@ def output_of(name, monkeypatch):
 
 
 @each_form
-@pytest.mark.parametrize("formatter", [None, AccessFormatter("%(client_addr)s %(request_line)s")])
+@pytest.mark.parametrize("formatter", [None, AccessFormatter(LOGGING_CONFIG["formatters"]["access"]["fmt"])])
 def test_access_lines_and_errors_name_the_vpc(form, formatter, caplog, monkeypatch):
     async def failing(scope, receive, send):
         if scope["type"] == "http":

@@ -50,8 +50,8 @@ def context_for_vpcs(before_start: Context, service_name: str) -> Context:
 
     if withheld:
         log.warning(
-            "start %s: no VPC inherits these context variables, whose values are mutable: %s (a library sets"
-            " its own again; keep yours in an attribute of the service)",
+            "start %s: no VPC inherits these context variables, whose values are mutable: %s (if handlers"
+            " need one, set it up for each VPC in `VpcService.start`, or keep its value in an attribute)",
             service_name,
             ", ".join(sorted(withheld)),
         )
