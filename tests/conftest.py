@@ -9,6 +9,7 @@ import gc
 import importlib.util
 import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Callable, Generator
 from functools import cache
@@ -52,7 +53,6 @@ TOOLS = (
     "nsenter",
     "openssl",
     "clang",
-    "bpftool",
     "script",
 )
 MOUNTED_BEFORE = Path("/run/netns").is_mount()
@@ -99,6 +99,13 @@ def require(problem: str) -> None:
     if REQUIRE_ALL:
         pytest.fail(f"JUNEAU_REQUIRE_ALL=1, but {problem}", pytrace=False)
     pytest.skip(problem)
+
+
+@pytest.fixture(scope="session")
+def working_bpftool() -> None:
+    """Ubuntu's bpftool is a wrapper, which fails unless the tools of the running kernel are installed."""
+    status, _ = subprocess.getstatusoutput("bpftool version")
+    require("no bpftool that runs (apt install bpftool, or linux-tools of this kernel)" if status else "")
 
 
 def pytest_sessionstart() -> None:

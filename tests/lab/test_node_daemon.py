@@ -79,6 +79,7 @@ def test_a_daemon_killed_during_a_change(shared: LabCli):
     wait_until(lambda: bound(shared) == {"default", "blue", "green"})
 
 
+@pytest.mark.usefixtures("working_bpftool")
 def test_objects_deleted_while_the_daemon_was_down(shared: LabCli):
     path = shared.write(SUBNETS.split("---\n")[1] + "---\n" + pod("gone", "n0"), "one.yaml")
     shared.ok("apply", "-f", path)
@@ -96,6 +97,7 @@ def test_objects_deleted_while_the_daemon_was_down(shared: LabCli):
     wait_until(lambda: shared.run("get", "pod", "gone").returncode == 1)
 
 
+@pytest.mark.usefixtures("working_bpftool")
 def test_a_malformed_object_does_not_stop_the_daemon(shared: LabCli):
     pid = shared.status()["nodePid"]
     before = [entries(shared, name) for name in ("nic_map", "arp_table")]
@@ -112,6 +114,7 @@ def test_a_malformed_object_does_not_stop_the_daemon(shared: LabCli):
     wait_until(lambda: [entries(shared, name) for name in ("nic_map", "arp_table")] == before)
 
 
+@pytest.mark.usefixtures("working_bpftool")
 def test_maps_emptied_by_hand_are_filled_again(shared: LabCli):
     names = ("nic_map", "subnet_map", "virtual_service_map", "arp_table")
     before = {name: entries(shared, name) for name in names}

@@ -20,14 +20,11 @@ from juneau.packetplane.bpf import abi, abi_cluster_policy, loader
 from juneau.services.dns.forwarder import STALE_TTL
 
 HEADER = loader.source_directory() / "include" / "juneau_abi.h"
-needs_tools = pytest.mark.skipif(
-    not shutil.which("clang") or not shutil.which("bpftool"),
-    reason="no clang or no bpftool (apt install clang bpftool)",
-)
+needs_tools = pytest.mark.skipif(not shutil.which("clang"), reason="no clang (apt install clang)")
 
 
 @pytest.fixture(scope="module")
-def btf(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
+def btf(tmp_path_factory: pytest.TempPathFactory, working_bpftool: None) -> list[dict[str, Any]]:
     directory = tmp_path_factory.mktemp("btf")
     source, built = directory / "layout.c", directory / "layout.o"
     declared = [
