@@ -25,7 +25,7 @@ def micros_of(loop: asyncio.AbstractEventLoop) -> Callable[[], int]:
     return lambda: round(loop.time() * 1e6)
 
 
-class _Selector(selectors.EpollSelector):
+class _Selector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now = self._left_at = time.monotonic()

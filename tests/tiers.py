@@ -6,6 +6,7 @@ A name is a folder, a file or `FILE::FUNCTION`, relative to this folder.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, defaultdict
 from pathlib import Path, PurePosixPath
 
@@ -52,6 +53,20 @@ NEEDS_FULL_SETUP = {
     "tunnel/test_tunnel_examples.py",
 }
 """They import or run something that `scripts/setup fast` does not install."""
+NEEDS_LINUX = {
+    "base/test_process_stat.py",
+    "cni",
+    "guard",
+    "lab",
+    "node/base/test_memory.py",
+    "node/linux",
+    "node/workers",
+    "packetplane",
+    "run",
+    "sockets/test_sockets_like_linux.py",
+    "testing/network/test_like_linux.py",
+}
+"""Other systems leave these out: they use Linux's interfaces, or compare juneau with them."""
 
 CASE_S, FUNCTION_S, FIXTURES_S = 0.5, 10.0, 3.0
 """Limits of the fast tier: for a function's mean case, for all its cases, and for the fixtures of one."""
@@ -110,8 +125,13 @@ class Tiers:
         return bool(names(name) & self._slow) and not has_smoke
 
     def pytest_ignore_collect(self, collection_path):
-        is_ours = self._tier == "fast" and collection_path.is_relative_to(TESTS)
-        return (is_ours and self._is_left_out(collection_path)) or None
+        if not collection_path.is_relative_to(TESTS):
+            return None
+        if sys.platform != "linux" and collection_path.relative_to(TESTS).as_posix() in NEEDS_LINUX:
+            return True
+        if self._tier == "fast" and self._is_left_out(collection_path):
+            return True
+        return None  # False would overrule pytest's own reasons
 
     @pytest.hookimpl(tryfirst=True)  # before `-m` reads the markers
     def pytest_collection_modifyitems(self, items):
@@ -131,6 +151,8 @@ class Tiers:
     def pytest_terminal_summary(self, terminalreporter, exitstatus):
         if self._config.getoption("record_tiers") and exitstatus == 0:
             self._record()
+        if sys.platform != "linux":
+            terminalreporter.write_line(f"left out: what needs Linux ({', '.join(sorted(NEEDS_LINUX))})")
         if self._tier == "fast":
             files = [path.relative_to(TESTS) for path in TESTS.rglob("test_*.py") if self._is_left_out(path)]
             folders = Counter(path.parts[0] for path in files if path.parts[0] not in ("e2e", "soak"))

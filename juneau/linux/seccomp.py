@@ -57,7 +57,8 @@ Linux treats both types alike.
 """
 _PR_SET_PDEATHSIG: Final = 1
 """The prctl(2) option that a service must not change, because its process must exit with the node daemon."""
-_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6, socket.AF_NETLINK)
+_AF_NETLINK: Final = 16  # `socket` has this name only on Linux, but other systems import this module too
+_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6, _AF_NETLINK)
 """The address families that socket(2) allows in every filter. getaddrinfo needs netlink."""
 _INSTRUCTION: Final = Struct("=HBBI")
 

@@ -12,7 +12,12 @@ from tests.doc_blocks import ROOT, block
 pytestmark = pytest.mark.slow
 
 JUNEAU = ("-m", "juneau.cli.main")
-MACOS = {"PYTHONPATH": str(Path(__file__).with_name("macos")), "PATH": os.environ["PATH"], "CI": "1"}
+MACOS = {
+    "PYTHONPATH": str(Path(__file__).with_name("macos")),
+    "PATH": os.environ["PATH"],
+    "CI": "1",
+    "WITHOUT_EXTRAS": "1",
+}
 IMPORT_ALL = """
 import importlib, pkgutil
 for package in ("juneau.netstack", "juneau.services", "juneau.testing"):
@@ -93,6 +98,15 @@ def test_serve_works_with_the_flag_that_its_error_names():
 )
 def test_commands_that_need_no_root(command):
     assert python(*JUNEAU, *command.split())
+
+
+def test_the_fast_tier_is_collected_and_names_what_needs_linux():
+    with_extras = MACOS | {"WITHOUT_EXTRAS": "0"}  # as `make test` installs them
+    output = python("-m", "pytest", "--tier=fast", "--collect-only", "-qq", env=with_extras)
+    assert "tests/netstack/aio/" in output
+    assert "tests/node/workers/" not in output
+    [left_out] = [line for line in output.splitlines() if line.startswith("left out: what needs Linux")]
+    assert "node/workers" in left_out
 
 
 def test_windows():

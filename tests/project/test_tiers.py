@@ -22,7 +22,7 @@ def test_the_lists_name_tests_that_exist():
         return path.exists() and (not function or re.search(rf"\b{function}\b", path.read_text()))
 
     listed = tiers.SMOKE | tiers.NEEDS_FULL_SETUP | slow_sample.ALWAYS | tiers.measured(slow_sample.NIGHTLY)
-    assert [name for name in listed if not exists(name)] == []
+    assert [name for name in listed | tiers.NEEDS_LINUX if not exists(name)] == []
 
 
 def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():

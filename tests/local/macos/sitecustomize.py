@@ -1,12 +1,15 @@
-"""On PYTHONPATH, this makes a Python on Linux look like one on macOS, with juneau but without its extras.
+"""On PYTHONPATH, this makes a Python on Linux look like one on macOS.
 
 It imitates names and the absence of /proc. The kernel, and so the values of constants, stay Linux's.
+WITHOUT_EXTRAS=1 also hides the packages of juneau's extras.
 """
 
 import collections
 import ctypes.util  # before the platform changes: Debian lacks its part for macOS
+import importlib.util
 import os
 import platform
+import runpy
 import select
 import socket
 import sys
@@ -24,7 +27,7 @@ LINUX_ONLY = {
     os: """pipe2 eventfd eventfd_read eventfd_write memfd_create pidfd_open getrandom sched_getaffinity splice
         O_PATH unshare setns timerfd_create""",
 }
-EXTRAS = ("aiohttp", "bcc", "dnslib", "httptools", "kubernetes", "prometheus_client", "pyroute2", "uvloop")
+EXTRAS = ("aiohttp", "dnslib", "httptools", "kubernetes", "prometheus_client", "pyroute2", "uvloop")
 READ, WRITE, ADD, DELETE = -1, -2, 1, 2
 Kevent = collections.namedtuple("Kevent", "ident filter flags", defaults=(READ, ADD))
 real = types.SimpleNamespace(select=select.select)  # the test kit does not search objects
@@ -60,10 +63,21 @@ def hide_proc(event, args):
         raise FileNotFoundError(2, "No such file or directory", args[0])
 
 
-sys.modules.update(dict.fromkeys(EXTRAS))
+def hide_system_from_scapy():
+    """On macOS, it would call sysctl(3). On an unknown system, it still makes and parses packets."""
+    scapy = importlib.util.find_spec("scapy")
+    if scapy:
+        path = os.path.join(os.path.dirname(scapy.origin), "consts.py")
+        sys.modules["scapy.consts"] = types.SimpleNamespace(**runpy.run_path(path) | {"LINUX": False})
+
+
+sys.modules["bcc"] = None
+if os.environ.get("WITHOUT_EXTRAS") == "1":
+    sys.modules.update(dict.fromkeys(EXTRAS))
 os.environ["HYPOTHESIS_NO_PLUGINS"] = "1"  # that of trio needs a real kqueue
 if sys.platform == "linux":
     sysconfig.get_config_vars()  # the name of their module has the platform in it
+    hide_system_from_scapy()
     socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
     for module, names in LINUX_ONLY.items():
         for name in names.split():
