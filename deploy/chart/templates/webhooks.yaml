@@ -203,6 +203,28 @@ webhooks:
       .exists(each, each.exists(key, key.matches('(?i)juneau|loutres')))
       || oldObject != null && oldObject.metadata.?labels.orValue({})
       .exists(key, object.metadata.?labels[?key] != oldObject.metadata.?labels[?key])
+# Only for a warning: the grants that outlive a tenant. It names objects of other tenants, so only those who may list them get it.
+- name: deleted-namespaces.juneau.loutres.me
+  clientConfig: *validate
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 2
+  failurePolicy: Ignore
+  rules:
+  - {apiGroups: [""], apiVersions: [v1], resources: [namespaces], operations: [DELETE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: juneau.loutres.me/subnet, operator: Exists}
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  matchConditions:
+  - name: is-not-terminating-yet
+    expression: "!has(oldObject.metadata.deletionTimestamp)"
+  - name: may-list-vpcendpoints
+    expression: authorizer.group('juneau.loutres.me').resource('vpcendpoints').check('list').allowed()
+  - name: may-list-vpcs
+    expression: authorizer.group('juneau.loutres.me').resource('vpcs').check('list').allowed()
+  - name: may-list-subnets
+    expression: authorizer.group('juneau.loutres.me').resource('subnets').check('list').allowed()
 # A foreground deletion must not remove the parts of a Pod or a network that is still in use.
 - name: interfaces.juneau.loutres.me
   clientConfig: *validate

@@ -21,7 +21,14 @@ from itertools import tee
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.control.api.admission import bandwidth, isolation_warnings, size_limits, tenancy, vpc_storage_keys
+from juneau.control.api.admission import (
+    bandwidth,
+    isolation_warnings,
+    leftover_grants,
+    size_limits,
+    tenancy,
+    vpc_storage_keys,
+)
 from juneau.control.api.admission import warnings as admission_warnings
 from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
 from juneau.control.api.admission.network_policy_limits import network_policy
@@ -96,6 +103,8 @@ class Admission:
         if new is None:
             assert old is not None
             _enforce(old, _deletion(objects, old), warnings)
+            if warnings is not None:
+                warnings += first_of(leftover_grants.warnings(objects, old))
             return None
         _enforce(new, size_limits.growth(objects, new, old), warnings)
         made = self._mutated(objects, new, old)
@@ -163,7 +172,7 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
     order = sorted(range(len(manifests)), key=lambda n: creation_order(manifests[n].resource))
     for number in order:
         manifest = manifests[number]
-        new = manifest.resource
+        new = _with_inherited_vpc(objects, manifest.resource, installation)
         found = problems.setdefault(number, [])
         if new.key in first:
             cause = f"already defined at {first[new.key]}"
@@ -179,13 +188,23 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
             notes: list[Refusal] = []
             # A denial here concerns what mutation adds; a lab validates that separately.
             with suppress(Denied):
-                Admission(installation)(objects, new, objects.at(new.key), notes)
+                Admission(installation)(objects, manifest.resource, objects.at(new.key), notes)
             warnings += (manifest.problem(note.cause, note.hint) for note in notes)
         objects.put(new)  # even if it is refused: otherwise all objects that refer to it would be, too
     found = [problem for number in sorted(problems) for problem in problems[number]]
     if found:
         raise ManifestError(found)
     return warnings
+
+
+def _with_inherited_vpc(objects: Objects, written: Resource, installation: Installation) -> Resource:
+    """Give a Service the Vpc of its namespace, which its own rules and those of later objects need."""
+    if not isinstance(written, Service):
+        return written
+    mutated = mutate_service(objects, written, objects.at(written.key), installation.tenancy)
+    if mutated.awaited_subnet and not installation.tenancy.strict:
+        return written  # the missing Subnet is only a warning about the Namespace
+    return mutated
 
 
 def _review(

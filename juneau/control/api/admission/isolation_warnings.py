@@ -27,6 +27,7 @@ from juneau.control.api.resources import (
     Subnet,
     Vpc,
 )
+from juneau.control.api.resources.core import CONSUMERS
 from juneau.model.tenant_trust import Tenancy
 
 _OUR_WORDS: Final = re.compile("juneau|loutres", re.IGNORECASE)
@@ -37,7 +38,7 @@ _COMPARED: Final = 8
 tenant can write thousands. Only keys that contain "juneau" or "loutres", in any case, count.
 """
 _SIMILAR: Final = 0.9
-_CONSUMERS: Final = f"{ANNOTATION}shared-service-allowed-consumer-vpcs"
+_CONSUMERS: Final = ANNOTATION + CONSUMERS
 _POD_SECURITY: Final = "pod-security.kubernetes.io/enforce"
 
 

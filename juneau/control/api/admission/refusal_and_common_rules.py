@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from juneau.control.api.graph.deletion_protection import may_be_deleted_in_use
+from juneau.control.api.graph.deletion_protection import helm_release, is_from_git, may_be_deleted_in_use
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import targets
 from juneau.control.api.manifest.manifest_errors import did_you_mean
@@ -110,6 +110,7 @@ def unusable(
         if objects.at(vpc) is None:
             needed.append((f"spec.vpc of {subnet}", vpc))
         yield from _deleted_vpc(objects, new, subnet)
+        yield from _uninstalled(objects, subnet)
     for field, key in needed:
         if new.namespaced and key.name == REVOKED and _is_revoked(objects, new.namespace):
             continue  # the rules of tenancy name the cause
@@ -128,6 +129,19 @@ def _deleted_vpc(objects: Objects, pod: Resource, subnet: Subnet) -> Iterator[tu
     if vpc is not None and vpc.is_deleted and not subnet.is_deleted and not _still_serves(vpc, pod):
         # The message does not name the Vpc, because it may be another tenant's.
         yield key, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", (key,))
+
+
+def _uninstalled(objects: Objects, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
+    """Refuse a new Pod if Helm has deleted its Subnet, and all Pods there are ending.
+
+    Helm adopts objects that are still being deleted. So the Pod belongs to the next release of that name, and
+    would keep the earlier one's Vpc alive, with its storage key.
+    """
+    if not subnet.is_deleted or not helm_release(subnet) or is_from_git(subnet):
+        return
+    if all(pod.is_deleted or pod.has_ended for pod in objects.referring(Pod, subnet)):
+        hint = "wait until it is gone, and install or upgrade the release again"
+        yield subnet.key, Refusal(f"{subnet} and all its Pods are being deleted", hint, (subnet.key,))
 
 
 def _is_revoked(objects: Objects, namespace: str) -> bool:

@@ -77,6 +77,7 @@ def find(
         case Pod(), Pod() if old is None:
             yield from _label(made, "subnet", made.subnet)
             yield from _pod(objects, given, made)
+            yield from _deleted_network(objects, made)
             yield from copied_pod_warnings.traces(objects, given, made, installation)
             yield from caller_addresses.of_backend(objects, made, "it is")
         case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(given, old):
@@ -157,6 +158,18 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
         if added and (container.model_extra or {}).get("envFrom"):
             cause = f"container {name}: juneau sets {', '.join(added)}, which takes precedence over envFrom"
             yield Refusal(cause, "to keep another value, name the variable in env")
+
+
+def _deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
+    subnet = subnet_of(objects, pod)
+    if subnet is None:
+        return
+    for network in subnet, objects.get(Vpc, subnet.spec.vpc):
+        if network is not None and network.is_deleted:
+            cause = f"{network} is being deleted, and stays only while it is in use"
+            hint = "for a new network, delete its Pods, wait until it is gone, and create it again"
+            yield Refusal(cause, hint, (network.key,))
+            return
 
 
 def _containers(pod: Pod) -> dict[str, Container]:

@@ -1,0 +1,66 @@
+"""Warns of the grants that outlive a deleted Vpc, Subnet or Namespace.
+
+They name it without a uid, because a restore from a backup changes that. So they also apply to the next
+tenant of that name.
+
+The warnings name objects of other tenants. Only operators delete Vpcs and Subnets, and the webhook's
+configuration passes on the deletion of a Namespace only if its author may list these objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from juneau.control.api.admission.refusal_and_common_rules import Refusal
+from juneau.control.api.graph.deletion_protection import helm_release
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import Namespace, Resource, Service, Subnet, Vpc, VpcEndpoint
+from juneau.control.api.resources.core import NAME_LABEL
+
+
+def warnings(objects: Objects, deleted: Resource) -> Iterator[Refusal]:
+    for grant, relation in _grants(objects, deleted):
+        if not _leaves_too(objects, grant, deleted):
+            cause = f"{grant} still {relation}, which will hold for the next {deleted.kind} of this name"
+            # Without `because`: a failure to read the grant again would refuse the deletion.
+            yield Refusal(cause, "change or delete it, unless you want that")
+
+
+def _grants(objects: Objects, deleted: Resource) -> Iterator[tuple[Resource, str]]:
+    """Yield each object that gives or gets access by the name of `deleted`, and a phrase that says how."""
+    match deleted:
+        case Vpc():
+            for shared in objects.granting(deleted.key):
+                yield shared, "lists it as a consumer"
+            for service in objects.referring(Service, deleted):
+                yield service, "belongs to it"
+                for endpoint in objects.referring(VpcEndpoint, service):
+                    yield endpoint, f"leads to its {service}"
+        case Subnet():
+            for namespace in objects.granting(deleted.key):
+                yield namespace, "puts its Pods there"
+        case Namespace() if deleted.is_confined:
+            # Its Services may be gone already, so their index would miss endpoints.
+            for endpoint in objects.all(VpcEndpoint):
+                if endpoint.spec.service.namespace == deleted.name:
+                    yield endpoint, f"leads to its Service {endpoint.spec.service.name}"
+            networks: list[Vpc | Subnet] = [*objects.all(Vpc), *objects.all(Subnet)]
+            for network in networks:
+                if _allows_by_name(network, deleted):
+                    yield network, "names it in spec.allowedNamespaces"
+
+
+def _allows_by_name(network: Vpc | Subnet, namespace: Namespace) -> bool:
+    selector = network.spec.allowed_namespaces
+    if selector is None or not selector.matches(namespace.labels):
+        return False
+    return not selector.matches(namespace.labels | {NAME_LABEL: ""})
+
+
+def _leaves_too(objects: Objects, grant: Resource, deleted: Resource) -> bool:
+    """Return whether `grant` or its namespace is being deleted, or is in the Helm release of `deleted`."""
+    release = helm_release(deleted)
+    for each in filter(None, (grant, objects.get(Namespace, grant.namespace))):
+        if each.is_deleted or (release and helm_release(each) == release):
+            return True
+    return False
