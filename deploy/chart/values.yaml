@@ -43,6 +43,7 @@ renderHooks: false
 
 # An image with sh, for the init containers that write files such as chrony.conf into Pods, and check their addresses. Default: busybox.
 initImage: ""
+initImagePullPolicy: ""  # Always, IfNotPresent or Never. Default: that of Kubernetes for the tag.
 
 # Third-party services: a name, and an image that has the Python packages at its root. Needs Kubernetes 1.35.
 services: {}

@@ -141,6 +141,10 @@ def webhook(
             help="With --strict-tenancy: give Pods an init container that fails outside their Subnet.",
         ),
     ] = False,
+    init_image_pull_policy: Annotated[
+        str,
+        typer.Option(help="Of juneau's init containers: Always, IfNotPresent or Never. Default: by the tag."),
+    ] = "",
 ) -> None:
     """Serve the admission webhooks of a cluster."""
     from juneau.control.store.cluster_connection import ClusterConnection
@@ -149,6 +153,8 @@ def webhook(
 
     if address_check and not strict:
         fail("--address-check: has no effect without --strict-tenancy", USAGE)
+    if init_image_pull_policy not in ("", "Always", "IfNotPresent", "Never"):
+        fail(f"--init-image-pull-policy {init_image_pull_policy}: not Always, IfNotPresent or Never", USAGE)
 
     installation = _installation(
         service_cidr, extra_service_cidr, pod_cidr, cluster_domain, services, service_address
@@ -156,6 +162,7 @@ def webhook(
     installation = replace(installation, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     installation = replace(installation, tenancy=tenancy(strict, servers, overlap))
     installation = replace(installation, init_image=init_image or installation.init_image)
+    installation = replace(installation, init_image_pull_policy=init_image_pull_policy)
     installation = replace(installation, checks_addresses=address_check)
     hosts = host or [f"{NAME}.{namespace}.svc"]
     _run(run(ClusterConnection(kubeconfig), installation, namespace, (address, port), hosts))

@@ -81,8 +81,31 @@ def test_the_check_keeps_what_the_clusters_policies_have_set():
     pod, _ = CHECKING.ask(manifest())
     check = pod["spec"]["initContainers"][0]
     check |= {"imagePullPolicy": "Always", "resources": {"limits": {"cpu": "1"}}}
-    check["securityContext"]["readOnlyRootFilesystem"] = True
+    check["securityContext"]["runAsUser"] = 5001
     assert CHECKING.ask(pod) == (pod, [])
+
+
+@pytest.mark.parametrize(
+    ("of_pod", "of_container", "ids"),
+    [
+        ({}, {}, (65534, 65534)),
+        ({"runAsUser": 5001, "runAsGroup": 5002}, {"runAsUser": 5003}, (5003, 5002)),
+        ({}, {"runAsUser": 0, "runAsGroup": 0}, (65534, 65534)),
+    ],
+)
+def test_our_init_containers_meet_the_policies_that_the_pod_meets(of_pod, of_container, ids):
+    written = manifest()
+    written["spec"]["securityContext"] = of_pod
+    written["spec"]["containers"][0]["securityContext"] = of_container
+    webhooks = Webhooks(tenancy=Tenancy(strict=True), checks_addresses=True, init_image_pull_policy="Always")
+
+    pod, _ = webhooks.ask(written)
+    assert init_names(pod) == [CHECK, "juneau-files"]
+    for container in pod["spec"]["initContainers"]:
+        context = container["securityContext"]
+        assert (context["runAsUser"], context["runAsGroup"]) == ids
+        assert context["readOnlyRootFilesystem"]
+        assert container["imagePullPolicy"] == "Always"
 
 
 def test_a_copy_is_not_blocked_by_the_check_of_its_original():

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
+from juneau.control.api.cluster_settings import Installation
 from tests.doc_blocks import ROOT
 from tests.helm_template import objects, template
 
@@ -28,6 +29,18 @@ def test_argo_cd_waits_for_no_daemonset_of_a_hook() -> None:
     sets = [each for each in objects("--set=renderHooks=true") if each["kind"] == "DaemonSet"]
     strategies = {each["metadata"]["name"]: each["spec"]["updateStrategy"].get("type") for each in sets}
     assert strategies == {"juneau-node": None, "juneau-preflight": "OnDelete", "juneau-uninstall": "OnDelete"}
+
+
+def test_the_preflight_tries_the_init_image_if_every_tenant_needs_it() -> None:
+    def preflight(*options: str) -> Any:
+        [found] = objects("--set=renderHooks=true", "-s=templates/preflight.yaml", *options)
+        return found["spec"]["template"]["spec"]
+
+    assert "initContainers" not in preflight()
+    checking = "--set=tenancy.strict=true,tenancy.addressCheck=true,initImagePullPolicy=Always"
+    [container] = preflight(checking)["initContainers"]
+    assert (container["image"], container["imagePullPolicy"]) == (Installation().init_image, "Always")
+    assert "- --init-image-pull-policy=Always" in template(checking).stdout
 
 
 def test_policies_are_only_audited_on_request() -> None:

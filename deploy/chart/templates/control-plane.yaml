@@ -64,6 +64,9 @@ spec:
         {{- with $.Values.initImage }}
         - --init-image={{ . }}
         {{- end }}
+        {{- with $.Values.initImagePullPolicy }}
+        - --init-image-pull-policy={{ . }}
+        {{- end }}
         {{- with $values.port }}{{ if ne (int .) 9443 }}
         - --port={{ . }}
         {{- end }}{{ end }}

@@ -16,6 +16,16 @@ spec:
       hostNetwork: true  # the upgrade may be what repairs CNI
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 0
+      {{- if dig "addressCheck" false (.Values.tenancy | default dict) }}
+      initContainers:  # no tenant's Pod starts without this image
+      - name: init-image
+        image: {{ .Values.initImage | default "busybox:1.37" | quote }}
+        {{- with .Values.initImagePullPolicy }}
+        imagePullPolicy: {{ . }}
+        {{- end }}
+        command: [sh, -c, "true"]
+        {{- include "juneau.restricted" . | nindent 8 }}
+      {{- end }}
       containers:
       - name: preflight
         {{- include "juneau.image" . | nindent 8 }}

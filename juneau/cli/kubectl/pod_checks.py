@@ -14,6 +14,7 @@ from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_status_summary import state
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
+from juneau.control.api.mutation import address_check, pod_config_files
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import probe_ports
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
@@ -21,6 +22,9 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 _LEFT_ALONE: Final = ("kube-system", SYSTEM)
 """The namespaces that the webhooks exclude."""
 _MIRROR: Final = "kubernetes.io/config.mirror"
+_PREFLIGHT: Final = "init-image"
+"""The init container in which the chart tries `initImage` before an upgrade."""
+_PULL_FAILURES: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 _SKIP: Final = "dns-inject-skip"
 _CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
 
@@ -30,6 +34,21 @@ def check(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         return
     yield from outside(cluster, pod)
     yield from inside(cluster, pod)
+    yield from _missing_init_image(pod)
+
+
+def _missing_init_image(pod: Pod) -> Iterator[Finding]:
+    """Yield a finding if a node cannot pull the image of an init container that juneau or its chart adds."""
+    ours = [_PREFLIGHT] if pod.namespace == SYSTEM else [address_check.NAME, pod_config_files.WRITER]
+    for status in (pod.status.model_extra or {}).get("initContainerStatuses") or ():
+        reason = status.get("state", {}).get("waiting", {}).get("reason")
+        if status["name"] in ours and reason in _PULL_FAILURES:
+            image = f"{status['image']}, the image of juneau's init container"
+            cause = f"{pod} cannot start: node {pod.spec.node_name} cannot pull {image} ({reason})"
+            advice = "set the chart's initImage to an image with sh that needs no pull secret"
+            if pod.namespace != SYSTEM:
+                advice += f"; the Pod keeps its image, so then {recreate_advice(pod)}"
+            yield Finding(cause, advice)
 
 
 def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:

@@ -88,6 +88,8 @@ class Installation:
     """With strict tenancy: whether the controller deletes a Pod that has started outside its Subnet."""
     checks_addresses: bool = False
     """With strict tenancy: whether an init container keeps the containers of such a Pod from starting."""
+    init_image_pull_policy: str = ""
+    """The `imagePullPolicy` for `init_image`, or "" for the default of Kubernetes."""
 
     @property
     def restricts_placement(self) -> bool:

@@ -73,7 +73,8 @@ _CHANGED_AFTER_MUTATION: Final = Refusal(
 )
 _CHECK_DISPLACED: Final = Refusal(
     f"init container {address_check.NAME} must finish before any other container starts",
-    "another webhook has moved or changed it after juneau's: give that one reinvocationPolicy Never",
+    "another webhook has moved or changed it after juneau's: make that one append its init containers,"
+    " or give it reinvocationPolicy Never",
 )
 _PATCHED_METADATA: Final = ("labels", "annotations", "finalizers")
 _MAX_REFRESHES: Final = 32

@@ -10,6 +10,7 @@ from __future__ import annotations
 from ipaddress import IPv4Network
 from typing import Final
 
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.mutation.pod_config_files import init_container
 from juneau.control.api.resources import GROUP, Container, EnvVar, Pod, PodSpec
 
@@ -46,7 +47,9 @@ def without_container(pod: Pod) -> Pod:
     return pod.model_copy(update={"spec": pod.spec.model_copy(update={"init_containers": others})})
 
 
-def with_container(spec: PodSpec, cidr: IPv4Network, image: str, earlier: Container | None) -> PodSpec:
+def with_container(
+    spec: PodSpec, cidr: IPv4Network, installation: Installation, earlier: Container | None
+) -> PodSpec:
     """Return `spec`, which has no check, with one as its first init container.
 
     `earlier` is the check with which the Pod has arrived. We cannot tell whether that is from our own first
@@ -57,7 +60,7 @@ def with_container(spec: PodSpec, cidr: IPv4Network, image: str, earlier: Contai
         given = earlier.model_extra or {}
         fields |= {name: given[name] for name in _ADJUSTABLE if given.get(name)}
 
-    check = init_container(NAME, spec, image).model_copy(update=fields)
+    check = init_container(NAME, spec, installation).model_copy(update=fields)
     return spec.model_copy(update={"init_containers": [check, *spec.init_containers]})
 
 

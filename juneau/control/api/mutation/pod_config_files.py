@@ -10,13 +10,16 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Final
 
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import Container, PodSpec, Volume, VolumeMount
 
 WRITER: Final = "juneau-files"
 """The name of the init container that writes the files. The names of its volumes append a number to it."""
 _RESTRICTED: Final = {
     "runAsUser": 65534,
+    "runAsGroup": 65534,
     "runAsNonRoot": True,
+    "readOnlyRootFilesystem": True,
     "allowPrivilegeEscalation": False,
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
@@ -40,10 +43,9 @@ def writer_of(spec: PodSpec) -> Container | None:
     return next((each for each in named if any(map(is_ours, each.volume_mounts))), None)
 
 
-def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
-    """Return the spec changed so that the Pod gets exactly these files, which map a path to its text. `image`
-    is that of a new init container. If the author has given an init container the name `WRITER`, nothing is
-    changed.
+def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installation) -> PodSpec:
+    """Return the spec changed so that the Pod gets exactly these files, which map a path to its text. If the
+    author has given an init container the name `WRITER`, nothing is changed.
 
     The spec may have files already, if it is a copy of another Pod, or if the API server reinvokes the
     webhook.
@@ -60,7 +62,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
         commands.append(f"printf %s {shlex.quote(text)} > {shlex.quote(f'/{volume}/{name}')}")
     first = [_with_mounts(each, volumes) for each in spec.init_containers if each is not writer]
     if files:  # other webhooks may have changed an earlier writer, for example its image
-        writer = (writer or init_container(WRITER, spec, image)).model_copy(
+        writer = (writer or init_container(WRITER, spec, installation)).model_copy(
             update={"command": ["sh", "-c", " && ".join(commands)]}
         )
         first.insert(0, _with_mounts(writer, {f"/{volume}": volume for volume in volumes.values()}))
@@ -73,7 +75,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], image: str) -> PodSpec:
     )
 
 
-def init_container(name: str, spec: PodSpec, image: str) -> Container:
+def init_container(name: str, spec: PodSpec, installation: Installation) -> Container:
     """Return a new init container, with the requests and limits of the Pod's first container.
 
     So each LimitRange and ResourceQuota that admits the Pod admits this container too. The Pod keeps its QoS
@@ -86,9 +88,27 @@ def init_container(name: str, spec: PodSpec, image: str) -> Container:
         amounts = own.get(bound)
         if amounts:
             resources[bound] = {key: amounts[key] for key in _SHARED if key in amounts}
-    return Container.model_validate(
-        {"name": name, "image": image, "securityContext": _RESTRICTED, "resources": resources}
-    )
+
+    fields = {
+        "name": name,
+        "image": installation.init_image,
+        "securityContext": _security_context(spec),
+        "resources": resources,
+    }
+    if installation.init_image_pull_policy:
+        fields["imagePullPolicy"] = installation.init_image_pull_policy
+    return Container.model_validate(fields)
+
+
+def _security_context(spec: PodSpec) -> dict[str, object]:
+    """Return `_RESTRICTED` with the user and group of the Pod's first container, unless they are root's. A
+    cluster's policy may allow a namespace only some ids.
+    """
+    context = dict(_RESTRICTED)
+    for part in (spec, *spec.containers[:1]):
+        given = (part.model_extra or {}).get("securityContext") or {}
+        context |= {key: given[key] for key in ("runAsUser", "runAsGroup") if given.get(key)}
+    return context
 
 
 def _with_mounts(container: Container, volumes: Mapping[str, str]) -> Container:

@@ -62,14 +62,12 @@ def mutate_pod(objects: Objects, pod: Pod, installation: Installation) -> Pod:
     env, files = _client_configuration(objects, subnet, installation)
     spec = _with_dns(pod, subnet, installation.domain)
     spec = _with_env(spec, env)
-    spec = pod_config_files.with_files(spec, files, installation.init_image)
+    spec = pod_config_files.with_files(spec, files, installation)
     if installation.restricts_placement:
         spec = node_placement.on_ready_node(spec)
         pod = address_check.with_record(pod, str(subnet.spec.cidr))
         if installation.checks_addresses:
-            spec = address_check.with_container(
-                spec, subnet.spec.cidr, installation.init_image, earlier_check
-            )
+            spec = address_check.with_container(spec, subnet.spec.cidr, installation, earlier_check)
     return pod if spec == pod.spec else pod.model_copy(update={"spec": spec})
 
 
