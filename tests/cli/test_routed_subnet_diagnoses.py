@@ -16,8 +16,8 @@ WEBHOOK = {
 }
 
 
-def routed(*ports):
-    return ours("Subnet", "db", vpc="blue", cidr="100.80.1.0/24", clusterPorts=ports)
+def routed(*ports, **spec):
+    return ours("Subnet", "db", vpc="blue", cidr="100.80.1.0/24", clusterPorts=ports, **spec)
 
 
 def default(*cidrs):
@@ -86,6 +86,15 @@ def test_trace_suggests_the_rule_for_a_network_policy(cluster, target):
     cluster.apply(isolation)
     assert "{ipBlock: {cidr: 10.80.0.0/24}}" in problem(cluster, f"trace --from operator --to {target}:8443")
     assert "not among the clusterPorts" in problem(cluster, f"trace --from operator --to {target}:5432")
+
+
+def test_trace_follows_a_cluster_ip_to_a_routed_pod(cluster):
+    assert "serveClusterIPs: true" in problem(cluster, "trace --from operator --to web:443")
+
+    cluster.apply(routed(8443, serveClusterIPs=True))
+    facts, problems = cluster.run("trace --from operator --to web:443")
+    assert problems == []
+    assert "clusterPorts of Subnet db of Vpc blue" in facts["through"]
 
 
 def test_trace_follows_a_served_cluster_ip(cluster):
@@ -162,6 +171,9 @@ def test_a_webhook_in_a_vpc_gets_advice_for_each_kind_of_api_server(cluster, com
         return " ".join(facts["note"])
 
     assert "only with --enable-aggregator-routing" in notes()
+
+    cluster.apply(routed(8443, serveClusterIPs=True))
+    assert "--enable-aggregator-routing" not in notes()
 
     cluster.apply(routed(443))  # the Service's port, and not the Pod's
     advice = problem(cluster, command)

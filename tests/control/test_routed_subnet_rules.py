@@ -4,8 +4,9 @@ import pytest
 
 from juneau.control.api.resources import Subnet
 from juneau.control.store.interface import Refused
+from juneau.control.webhooks import ingress_warnings
 from tests.control.cluster import Cluster, node, parse
-from tests.manifest_text import ours, service, subnet, vpc
+from tests.manifest_text import namespace, ours, service, subnet, vpc
 
 RANGE = "100.80.0.0/17"
 PROVIDER = vpc("blue", "{service: {provider: {natSourceSubnet: blue}}}")
@@ -169,3 +170,28 @@ async def test_a_cluster_ip_that_is_not_served_causes_a_warning(embedded, owner,
 async def test_a_cluster_ip_that_is_not_allocated_yet_causes_no_warning(embedded):
     await embedded.write(service("web", vpc="blue"))
     assert warnings(embedded, endpoint()) == []
+
+
+async def test_cluster_ips_without_ports_get_a_warning(embedded):
+    asked = subnet("db", "blue", "100.80.1.0/24", ", serveClusterIPs: true")
+    assert warnings(embedded, asked) == ["spec.serveClusterIPs has no effect without spec.clusterPorts"]
+
+
+@pytest.mark.parametrize(
+    ("home", "name", "port", "warning"),
+    [
+        ("db", "web", {"number": 80}, ""),
+        ("db", "later", {"number": 80}, ""),
+        ("db", "web", {"name": "admin"}, "cannot reach the targetPort 81"),
+        ("blue", "web", {"number": 80}, "fails to connect"),
+    ],
+)
+async def test_an_ingress_gets_a_warning_unless_its_port_is_routed(embedded, home, name, port, warning):
+    ports = "{ports: [{name: http, port: 80, targetPort: 8000}, {name: admin, port: 81}]}"
+    await embedded.apply(namespace("shop", home), service("web, namespace: shop", ports, "blue"))
+    ingress = {"spec": {"defaultBackend": {"service": {"name": name, "port": port}}}}
+    found = ingress_warnings.warnings(embedded.objects, {"namespace": "shop", "object": ingress})
+    if warning:
+        assert warning in found[0].cause
+    else:
+        assert found == []

@@ -275,7 +275,7 @@ class Draw:
     def route_subnet(self):
         subnet = self._mostly_of_provider("Subnet")
         ports = self._one([[at.PORT], [at.PORT], [at.PORT, at.SERVICE_PORT], [at.SERVICE_PORT], None])
-        yield self._edit("Subnet", subnet.name, clusterPorts=ports)
+        yield self._edit("Subnet", subnet.name, clusterPorts=ports, serveClusterIPs=self._chance(0.7))
 
         network = subnet.spec["cidr"].partition("/")[0]
         around = [cidr for cidr in at.ROUTED_CIDRS if at.inside(network, cidr)]

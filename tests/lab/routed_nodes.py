@@ -69,8 +69,8 @@ def set_ranges(nodes, *cidrs):
     nodes.settle()
 
 
-def set_ports(nodes, vpc, *ports):
-    nodes.apply(res.Subnet, f"{vpc}-db", vpc=vpc, cidr=_ROUTED[vpc], clusterPorts=ports)
+def set_ports(nodes, vpc, *ports, **spec):
+    nodes.apply(res.Subnet, f"{vpc}-db", vpc=vpc, cidr=_ROUTED[vpc], clusterPorts=ports, **spec)
     nodes.settle()
 
 
@@ -107,6 +107,19 @@ def set_service(nodes, *, has_backend):
         backends["endpoints"] = []
     for each in (service, backends):
         nodes.call(apply(nodes.store, res.BY_KIND[each["kind"]].model_validate(each)))
+
+
+def set_backends(nodes, ports, *ready, unready=()):
+    """Give the Service `db` these addresses. `ports` has the target port for each of its ports."""
+    service, backends = service_objects()
+    service["spec"]["ports"] = [{"name": f"p{port}", "port": port} for port in ports]
+    backends["ports"] = [{"name": f"p{port}", "port": target} for port, target in ports.items()]
+    backends["endpoints"] = [
+        {"addresses": [ip], "conditions": {"ready": ip in ready}} for ip in (*ready, *unready)
+    ]
+    for each in (service, backends):
+        nodes.call(apply(nodes.store, res.BY_KIND[each["kind"]].model_validate(each)))
+    nodes.settle()
 
 
 def _add_ordinary_pod(nodes, node, network):

@@ -1,11 +1,12 @@
 """`clusterPorts` and `serveClusterIP` on three nodes with real daemons. routed_nodes.py has the topology."""
 
+import ctypes
+import re
 import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Network
-from os import fchown
 
 import pytest
 
@@ -24,6 +25,7 @@ from tests.lab.routed_nodes import (
     SNAT_CIDR,
     probe_port,
     routed_nodes,
+    set_backends,
     set_endpoint,
     set_ports,
     set_ranges,
@@ -59,9 +61,17 @@ def nodes(running):
 
 
 def open_socket(nodes, place, kind=socket.SOCK_STREAM, uid=0):
-    opened = nodes.inside(place, lambda: socket.socket(type=kind))
+    def open_as_user():
+        # `meta skuid` of nftables sees who has opened the socket, so `fchown` would not do.
+        set_thread_uid = ctypes.CDLL(None).setfsuid
+        set_thread_uid(uid)
+        try:
+            return socket.socket(type=kind)
+        finally:
+            set_thread_uid(0)
+
+    opened = nodes.inside(place, open_as_user)
     opened.settimeout(WAIT_TIMEOUT_S)
-    fchown(opened.fileno(), uid, uid)  # ip rules see the owner of the socket
     return opened
 
 
@@ -263,6 +273,72 @@ def test_without_the_fields_nothing_is_open_and_nothing_is_left(nodes):
     assert not syn_arrives(nodes, "plain-two", "db", DB)
     assert not syn_arrives(nodes, "plain-two", "db", CLUSTER_IP)
     assert [each for each in traces if each in kernel_state(nodes, "two")] == []
+
+
+# ClusterIPs without a VpcEndpoint
+
+
+@pytest.fixture
+def served(nodes):
+    """Port 80 of the ClusterIP leads to a listed port of `db`, and 81 to another."""
+    set_endpoint(nodes, serves_cluster_ip=False)
+    for vpc in "blue", "red":
+        set_ports(nodes, vpc, PORT, serveClusterIPs=True)
+    set_backends(nodes, {80: PORT, 81: 5432}, DB)
+    wait_until(lambda: all(dnat_targets(nodes, node) == [DB] for node in NODES))
+    return nodes
+
+
+def dnat_targets(nodes, node="two"):
+    return re.findall(rf"{CLUSTER_IP} \. \w+ \. \d+ : (\S+)", kernel_state(nodes, node))
+
+
+def test_a_cluster_ip_opens_only_what_its_clients_reach_anyway(served):
+    for client in "plain-one", "plain-two", "three":
+        assert is_snat(source(served, client, "db", CLUSTER_IP, dialled_port=80, uid=NOBODY))
+
+    assert not syn_arrives(served, "plain-two", "db", CLUSTER_IP, 81)
+    for client in "servers", "red", "red-db":
+        assert not syn_arrives(served, client, "db", CLUSTER_IP, 80)
+    for uid in BUILT_IN_UID, FIRST_UID:
+        assert not syn_arrives(served, "one", "db", CLUSTER_IP, 80, uid=uid)
+
+    set_ports(served, "blue", PORT)
+    assert not syn_arrives(served, "plain-two", "db", CLUSTER_IP, 80)
+
+
+def test_a_client_gets_the_first_backend_that_is_ready_and_routed_in_the_vpc(served):
+    # A private Pod, another tenant's, and an ordinary one.
+    set_backends(served, {80: PORT}, OVERLAPPING, RED_DB, "10.244.1.2", unready=[DB])
+    wait_until(lambda: dnat_targets(served) == [])
+
+    set_backends(served, {80: PORT}, NEAR, OVERLAPPING, unready=[DB])
+    wait_until(lambda: dnat_targets(served) == [NEAR])
+    assert is_snat(source(served, "plain-two", "near", CLUSTER_IP, dialled_port=80))
+
+
+def test_a_client_that_has_dialled_too_early_connects_with_a_retransmission(served):
+    with served.inside("db", lambda: socket.create_server(("", PORT))) as listener:
+        listener.settimeout(WAIT_TIMEOUT_S)
+        served.shell("router", f"ip route replace blackhole {CLUSTER_IP}")  # or an ICMP error would end it
+        try:
+            with open_socket(served, "plain-two") as early:
+                early.setblocking(False)
+                early.connect_ex((CLUSTER_IP, 82))
+                set_backends(served, {80: PORT, 82: PORT}, DB)
+                with listener.accept()[0] as accepted:
+                    assert is_snat(accepted.getpeername()[0])
+        finally:
+            served.shell("router", f"ip route replace {CLUSTER_IP} via {NODES['two']}")
+
+
+def test_a_service_gets_sixteen_ports_and_more_only_by_an_endpoint(served):
+    set_backends(served, dict.fromkeys(range(80, 97), PORT), DB)
+    wait_until(lambda: dnat_targets(served) == [DB] * 16)
+    wait_until(lambda: "reaches only 16 of its ports" in served.log("two").read_text())
+
+    set_endpoint(served, serves_cluster_ip=True)
+    assert is_snat(source(served, "plain-two", "db", CLUSTER_IP, dialled_port=96))
 
 
 # Failures, and release 0.7.0

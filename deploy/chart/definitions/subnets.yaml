@@ -159,6 +159,10 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: set
+              serveClusterIPs:
+                description: Lets ordinary Pods and nodes also reach the clusterPorts through the ClusterIP of each
+                  Service that has a ready Pod here. Each node sends all its clients to one Pod.
+                type: boolean
             required:
             - vpc
             - cidr

@@ -86,7 +86,7 @@ def _calls(cluster: Cluster, services: Sequence[Service]) -> Iterator[_Call]:
                         yield _Call(
                             f"{item['kind']} {item['metadata']['name']}",
                             service,
-                            by_cluster_ip=routed_subnet_report.serves_cluster_ip(cluster, service),
+                            by_cluster_ip=routed_subnet_report.serves_cluster_ip(cluster, service, port),
                             by_pod_ip=routed_subnet_report.serves_backends(cluster, service, port),
                         )
 

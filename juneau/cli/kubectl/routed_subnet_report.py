@@ -21,22 +21,27 @@ def is_in_routed_cidr(cluster: Cluster, pod: Pod) -> bool:
     return subnet is not None and any(map(subnet.spec.cidr.subnet_of, routed))
 
 
-def serves_cluster_ip(cluster: Cluster, service: Service) -> bool:
+def serves_cluster_ip(cluster: Cluster, service: Service, port: int) -> bool:
     cluster.all(VpcEndpoint)  # loads them into `cluster.objects`
     endpoints = cluster.objects.referring(VpcEndpoint, service)
-    return any(each.spec.serve_cluster_ip and each.status.is_true("ServiceAccepted") for each in endpoints)
+    if any(each.spec.serve_cluster_ip and each.status.is_true("ServiceAccepted") for each in endpoints):
+        return True
+    return any(subnet and subnet.spec.serve_cluster_ips for subnet in _open_subnets(cluster, service, port))
 
 
 def serves_backends(cluster: Cluster, service: Service, port: int) -> bool:
     """Return whether the cluster network reaches each Pod behind a port of the Service at its own address."""
+    subnets = list(_open_subnets(cluster, service, port))
+    return bool(subnets) and all(subnets)
+
+
+def _open_subnets(cluster: Cluster, service: Service, port: int) -> Iterator[Subnet | None]:
+    """Yield the Subnet of each Pod behind a port of the Service, or None if the target port is closed."""
     wanted = next((each for each in service.spec.ports if (each.port, each.protocol) == (port, "TCP")), None)
-    pods = [pod for pod in cluster.selected(service) if not pod.has_ended]
-    if wanted is None or not pods:
-        return False
-    return all(
-        service_exposure.target_port(pod, wanted) in _open_ports(cluster.get(Subnet, pod.subnet))
-        for pod in pods
-    )
+    for pod in cluster.selected(service):
+        if wanted and not pod.has_ended:
+            subnet = cluster.get(Subnet, pod.subnet)
+            yield subnet if service_exposure.target_port(pod, wanted) in _open_ports(subnet) else None
 
 
 def _open_ports(subnet: Subnet | None) -> tuple[int, ...]:
@@ -57,7 +62,8 @@ def of_subnet(cluster: Cluster, subnet: Subnet | None) -> Iterator[Fact]:
         yield "cluster ports", f"{ports}: closed, until the condition {ROUTED} of {subnet} is True"
         return
 
-    yield "cluster ports", f"{ports}: open to ordinary Pods and nodes"
+    also = ", also through ClusterIPs" if subnet.spec.serve_cluster_ips else ""
+    yield "cluster ports", f"{ports}: open to ordinary Pods and nodes{also}"
     vpc = cluster.get(Vpc, subnet.spec.vpc)
     source = cluster.get(Subnet, vpc.spec.nat_source_subnet) if vpc else None
     if source:

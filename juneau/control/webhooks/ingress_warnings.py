@@ -16,17 +16,20 @@ def is_ingress(request: Mapping[str, Any]) -> bool:
 
 
 def warnings(objects: Objects, request: Mapping[str, Any]) -> list[Refusal]:
-    names = dict.fromkeys(_services(request["object"].get("spec")))
-    keys = (Key("Service", name, str(request.get("namespace", ""))) for name in names)
-    refusals = (node_port_and_ingress.of_backend(objects, key) for key in keys)
+    ports: dict[Key, set[int | str]] = {}
+    for name, port in _services(request["object"].get("spec")):
+        ports.setdefault(Key("Service", name, str(request.get("namespace", ""))), set()).add(port)
+    refusals = (node_port_and_ingress.of_backend(objects, key, used) for key, used in ports.items())
     return first_of(each for each in refusals if each is not None)
 
 
-def _services(part: object) -> Iterator[str]:
-    """Yield the names of the Services in an Ingress's default backend and in all of its rules."""
+def _services(part: object) -> Iterator[tuple[str, int | str]]:
+    """Yield the name and port of each Service in an Ingress's default backend and in all of its rules."""
     match part:
+        case {"service": {"name": str(name), "port": {"number": int(port)} | {"name": str(port)}}}:
+            yield name, port
         case {"service": {"name": str(name)}}:
-            yield name
+            yield name, 0
         case dict() | list():
             for inner in part.values() if isinstance(part, dict) else part:
                 yield from _services(inner)

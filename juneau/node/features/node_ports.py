@@ -25,8 +25,9 @@ from juneau.node import change_impact
 from juneau.node.features import cluster_ips, nat_flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind
-from juneau.node.features.cluster_ips import ClusterIpElements, ClusterIpRequest
+from juneau.node.features.cluster_ips import ClusterIpElements, ClusterIpRequest, Translation
 from juneau.node.features.node_port_dnat import NODE, Dnat
+from juneau.node.features.routed_subnets import ClusterPorts
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.linux import node_port_rules
 from juneau.node.linux.nft_elements import Element
@@ -223,7 +224,7 @@ class NodePorts(PerServiceFeature):
         Kind(res.Service, NodePortSpec, _exposure),
         cluster_ips.KIND,
     )
-    triggers = (NodePortSpec, ClusterIpRequest)
+    triggers = (NodePortSpec, ClusterIpRequest, ClusterPorts, Service)
 
     def __init__(self, context: FeatureContext) -> None:
         super().__init__(context)
@@ -235,14 +236,22 @@ class NodePorts(PerServiceFeature):
         self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
         self.registry.metrics.collectors["node ports"] = self._traffic.families
 
-    def keys(self, view: ClusterView, item: NodePortSpec | ClusterIpRequest) -> Iterator[Name]:
-        if isinstance(item, ClusterIpRequest):
-            yield item.service
-        else:
+    def keys(
+        self, view: ClusterView, item: NodePortSpec | ClusterIpRequest | ClusterPorts | Service
+    ) -> Iterator[Name]:
+        if isinstance(item, NodePortSpec):
             yield from super().keys(view, item)
+        else:
+            yield from cluster_ips.affected_by(view, item)
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:
-        cluster_ips.served(cluster, key)  # it has no map entries, but this records what `after_write` reads
+        # A ClusterIP needs no map entries, but only elements of nftables, which `after_write` writes.
+        translations = []
+        for translation in cluster_ips.translations(cluster, key):
+            if translation:
+                translations.append(translation)
+            yield None
+        cluster.summary = translations
 
         found = served(cluster, key)
         table = cluster.find(RouteTable, DEFAULT_VPC) if found else None
@@ -265,6 +274,10 @@ class NodePorts(PerServiceFeature):
                 yield None
         if exposure.balancers:
             yield from endpoint_route(table.table_id, node_port_rules.RESTRICTED)
+
+    def record(self, key: Name, summary: list[Translation]) -> None:
+        if self._cluster_ips:
+            self._cluster_ips.record(key, summary)
 
     async def after_write(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
         changed = list[Element]()

@@ -46,6 +46,7 @@ class ClusterPorts:
     ports: tuple[int, ...]
     problem: str
     """Why they are closed, as `cause: advice`, or "" if the controller has found the Subnet unique."""
+    serves_cluster_ips: bool = False
 
 
 def _cluster_ports(subnet: res.Subnet, *_: object) -> ClusterPorts | None:
@@ -60,7 +61,26 @@ def _cluster_ports(subnet: res.Subnet, *_: object) -> ClusterPorts | None:
         problem = ""
     else:
         problem = routed.message or routed.reason
-    return ClusterPorts(subnet.name, subnet.spec.vpc, subnet.spec.cluster_ports, problem)
+    spec = subnet.spec
+    return ClusterPorts(subnet.name, spec.vpc, spec.cluster_ports, problem, spec.serve_cluster_ips)
+
+
+def is_reachable(cluster: Lookup, opened: ClusterPorts, address: IPv4Address) -> bool:
+    """Return whether the cluster network reaches these ports at an address of their Subnet."""
+    if opened.problem:
+        return False
+
+    # Check again what the node can see itself, so that access also ends while no controller runs.
+    subnet = cluster.subnet(opened.name)
+    vpc = cluster.vpc(opened.vpc)
+    default = cluster.vpc(DEFAULT_VPC)
+    if not (subnet and vpc and default and vpc.nat_source_subnet):
+        return False
+    if not any(map(subnet.cidr.subnet_of, default.routed_cidrs)):
+        return False
+
+    # If a Service CIDR was added in the range, the Pod would get that Service's clients.
+    return cluster.at(ClusterView.service_by_ip, address) is None
 
 
 class RoutedPods(Feature[_PodKey]):
@@ -87,24 +107,13 @@ class RoutedPods(Feature[_PodKey]):
     def entries(self, cluster: Lookup, key: _PodKey) -> Iterator[MapEntry]:
         name, address = key
         opened = cluster.view.all(ClusterPorts).get(name)
-        if opened is None or opened.problem:
+        if opened is None:
             return
         pod = cluster.view.pods_by_vpc_ip.get((opened.vpc, address))
-        if pod is None or pod.subnet != name:
+        if pod is None or pod.subnet != name or not is_reachable(cluster, opened, address):
             return
 
-        # Check again what the node can see itself, so that access also ends while no controller runs.
-        subnet = cluster.subnet(name)
-        vpc = cluster.vpc(opened.vpc)
-        default = cluster.vpc(DEFAULT_VPC)
-        if not (subnet and vpc and default and vpc.nat_source_subnet):
-            return
-        if not any(map(subnet.cidr.subnet_of, default.routed_cidrs)):
-            return
-        if cluster.at(ClusterView.service_by_ip, address):
-            return  # a Service CIDR was added in the range, and the Pod would get that Service's clients
-
-        tenant = cluster.view.tenant(subnet)
+        tenant = cluster.view.tenant(cluster.view.subnets[name])
         ports = [
             ServicePortEntry(port, Protocol.TCP, (Backend(tenant, address, port),)) for port in opened.ports
         ]

@@ -4,7 +4,7 @@ The kernel replaces the destination by an address that stands for the node port,
 `juneau0`. The client's address stays, so session affinity works. The rules are the same for any number of
 Services, which are elements of their maps. See decision 0034.
 
-The table also DNATs the ClusterIPs of VpcEndpoints with `serveClusterIP`, for ordinary Pods and the node.
+The table also DNATs the ClusterIPs of `features/cluster_ips.py`, for ordinary Pods and the node.
 
 Everything here blocks and works in the current network namespace: that of the node.
 """
@@ -115,10 +115,10 @@ def balancer(address: IPv4Address, port: Port, number: int, *, is_restricted: bo
     return Element(_BALANCERS, address.packed + _PORT.pack(*port)), target
 
 
-def cluster_ip(address: IPv4Address, port: int, endpoint: IPv4Address) -> tuple[Element, bytes]:
-    """Return the element and value that DNAT a TCP port of a ClusterIP to the address of a VpcEndpoint."""
+def cluster_ip(address: IPv4Address, port: int, target: IPv4Address, to_port: int) -> tuple[Element, bytes]:
+    """Return the element and value that DNAT a TCP port of a ClusterIP to a VpcEndpoint or a routed Pod."""
     key = address.packed + _PORT.pack(Protocol.TCP, port)
-    return Element(_CLUSTER_IPS, key), _TARGET.pack(int(endpoint), port)
+    return Element(_CLUSTER_IPS, key), _TARGET.pack(int(target), to_port)
 
 
 def declare() -> dict[Element, bytes]:
@@ -138,12 +138,12 @@ def port_to_flush(element: Element) -> Port | None:
     """Return the protocol and port whose conntrack entries become stale when this nftables element changes.
     For a node's address, that is ALL_UDP.
 
-    Return None for a TCP node port or a ClusterIP, because the packet plane itself ends those connections.
+    Return None for a TCP node port, because the packet plane itself ends those connections.
     """
     if element.set == _ADDRESSES:
         return ALL_UDP
     proto, port = _PORT.unpack(element.key[-_PORT.size :])
-    return (proto, port) if proto == Protocol.UDP or element.set == _BALANCERS else None
+    return (proto, port) if proto == Protocol.UDP or element.set != _NODE_PORTS else None
 
 
 def flush_outdated(
@@ -191,6 +191,10 @@ def _is_outdated(
 ) -> bool:
     client, dialled, _, port, proto = entry.original
     reached = entry.reply.src
+    as_cluster_ip = Element(_CLUSTER_IPS, dialled + _PORT.pack(proto, int.from_bytes(port)))
+    if reached == dialled and as_cluster_ip in elements:
+        return True  # its first SYN came before a backend was ready, so no retransmission would be DNATed
+
     target = _target(elements, dialled, port, proto)
     if not reached.startswith(_IN_RANGE):  # no DNAT, or that of kube-proxy or of a hostPort
         return proto == Protocol.UDP and (target is not None or _is_from_former_server(entry, elements))

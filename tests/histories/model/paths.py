@@ -214,7 +214,7 @@ def _from_cluster_network(config, probe, is_open, node, own_address):
     """Yield the Paths of an ordinary Pod, or of a process of the node."""
     if service := _dialled_service(config, probe, DEFAULT, "vpcEndpoint"):
         yield from _through_cluster_endpoint(config, probe, is_open, node, service)
-    elif opened := [*_to_cluster_port(config, probe), *_to_served_cluster_ip(config, probe, is_open, node)]:
+    elif opened := [*_to_cluster_port(config, probe), *_to_cluster_ip(config, probe, is_open, node)]:
         yield from opened
     elif at.node_at(probe.address) == node:
         yield from _to_node_port(config, probe, is_open, own_address, is_in_cluster=True)
@@ -242,6 +242,27 @@ def _to_cluster_port(config, probe):
         source = services.snat_cidr(config, pod.vpc)
         if pod.address == probe.address and probe.port in ports and source:
             yield _from_address(config, probe, pod, "clusterPorts", source)
+
+
+def _to_cluster_ip(config, probe, is_open, node):
+    by_endpoint = list(_to_served_cluster_ip(config, probe, is_open, node))
+    yield from by_endpoint
+    if probe.address not in at.CLUSTER_IPS or probe.port != at.SERVICE_PORT:
+        return
+
+    service = services.service_with(config, "clusterIP", probe.address)
+    if is_open:  # after its DNAT, it is a connection to the Pod's own address, whatever the Service does
+        pods = config.all("Pod")
+    elif by_endpoint or not services.is_served(config, service) or config.get("OldNode", node):
+        return  # 0.8.0 ignores serveClusterIPs
+    else:
+        only_on = node if service.spec.get("internalLocal") else None
+        ready = services.backends(config, service, probe.protocol, is_open=False, only_on=only_on)
+        pods = [pod for pod in ready if config.spec("Subnet", pod.subnet).get("serveClusterIPs")]
+
+    for pod in pods:
+        for path in _to_cluster_port(config, probe._replace(address=pod.address, port=PORT)):
+            yield path._replace(via="serveClusterIPs", route=Grade.MAY if is_open else Grade.MUST)
 
 
 def _to_served_cluster_ip(config, probe, is_open, node):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from typing import Final
 
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.resources import Key, Namespace, Service, Vpc, VpcEndpoint
+from juneau.control.api.resources import Key, Namespace, Service, Subnet, Vpc, VpcEndpoint
+from juneau.control.api.resources.vpc import ROUTED
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -86,22 +87,49 @@ def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
         yield Refusal(cause, "give the Service a shorter name")
 
 
-def of_backend(objects: Objects, key: Key) -> Refusal | None:
+def of_backend(objects: Objects, key: Key, ports: Set[int | str]) -> Refusal | None:
     """Return a warning if an Ingress should not name the Service `key` because it is in a Vpc, and otherwise
-    None.
+    None. `ports` are the numbers or names of the Service's ports that the Ingress uses.
 
     A Service that does not exist yet is judged by its namespace. ExternalName Services, and names that end in
     `SERVICE_SUFFIX`, cause no warning.
     """
-    service = objects.at(key)
+    service = objects.get(Service, key.name, key.namespace)
     namespace = objects.get(Namespace, key.namespace)
-    if isinstance(service, Service):
+    if service is not None:
         is_in_vpc = service.vpc != DEFAULT_VPC and service.spec.type != "ExternalName"
     else:
         is_in_vpc = namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET)
     if not is_in_vpc or key.name.endswith(SERVICE_SUFFIX):
         return None
+
+    open_ports = _cluster_ports(objects, service, namespace)
+    if open_ports:
+        return _closed_target(service, ports, open_ports) if service else None
+
     effect = "fails to connect, or reaches a host with a Pod's address"
     cause = f"{key} is in a Vpc, so an ingress controller outside it {effect}"
     hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true creates"
     return Refusal(cause, hint, (key,))
+
+
+def _cluster_ports(objects: Objects, service: Service | None, namespace: Namespace | None) -> set[int]:
+    """Return the ports at which the cluster network reaches the Service's Pods. These may not exist yet, so
+    they are assumed in the namespace's Subnet, or else in any Subnet of the Service's Vpc.
+    """
+    home = objects.get(Subnet, namespace.subnet) if namespace else None
+    subnets = [home] if home else []
+    if service and (home is None or home.spec.vpc != service.vpc):
+        subnets = objects.referring(Subnet, Key("Vpc", service.vpc))
+    return {port for each in subnets if each.status.is_true(ROUTED) for port in each.spec.cluster_ports}
+
+
+def _closed_target(service: Service, used: Set[int | str], open_ports: Set[int]) -> Refusal | None:
+    for port in service.spec.ports:
+        target = port.target_port or port.port
+        if isinstance(target, str):
+            continue  # only a Pod gives it a number
+        if (port.port in used or port.name in used) and target not in open_ports:
+            cause = f"an ingress controller outside the Vpc cannot reach the targetPort {target} of {service}"
+            return Refusal(cause, "add it to the clusterPorts of its Pods' Subnet", (service.key,))
+    return None

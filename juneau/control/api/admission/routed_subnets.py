@@ -167,6 +167,9 @@ def warnings(objects: Objects, new: Resource, old: Resource | None) -> Iterator[
     if isinstance(new, Subnet) and new.spec.cluster_ports:
         yield from _closed(new, outside_ranges(new, routed_cidrs(objects)))
         yield from _closed(new, without_provider(objects.get(Vpc, new.spec.vpc)))
+    elif isinstance(new, Subnet) and new.spec.serve_cluster_ips:
+        cause = "spec.serveClusterIPs has no effect without spec.clusterPorts"
+        yield Refusal(cause, "list the targetPorts of the Services there")
     elif isinstance(new, Vpc) and isinstance(old, Vpc):
         yield from _closed_by_update(objects, new, old)
     elif isinstance(new, VpcEndpoint) and new.spec.serve_cluster_ip:

@@ -258,6 +258,9 @@ class SubnetSpec(StrictModel):
     ] = ()
     """The TCP ports that all ordinary Pods and nodes reach at the address of each Pod of the Subnet. The
     Subnet must be inside the routedCIDRs of Vpc default, and its Vpc must be a provider."""
+    serve_cluster_ips: Annotated[bool, Field(alias="serveClusterIPs")] = False
+    """Lets ordinary Pods and nodes also reach the clusterPorts through the ClusterIP of each Service that has
+    a ready Pod here. Each node sends all its clients to one Pod."""
 
 
 class ServiceAddressStatus(StrictModel):
