@@ -38,6 +38,7 @@ helm upgrade --install juneau juneau-{version}.tgz --namespace juneau-system --v
 ```
 
 docs/operate/install.md explains the values. The image is `{repository}@{digest}`.
+`juneau-tenant-{version}.tgz` is the chart of docs/operate/tenants.md.
 
 ## Changes
 {changes}"""
@@ -165,7 +166,7 @@ def _chart(out: Path, repository: str, digest: str) -> None:
         (chart / "values.yaml").write_text(values.replace("repository: juneau", f"repository: {repository}"))
         with (chart / "Chart.yaml").open("a") as file:
             file.write(f"annotations: {{imageDigest: '{digest}'}}\n")
-        _run("scripts/helm", "package", chart, "--destination", out)
+        _run("scripts/helm", "package", chart, "deploy/tenant", "--destination", out)
 
 
 def _bill(image: tarfile.TarFile, digest: str) -> dict[str, Any]:

@@ -70,5 +70,6 @@ jobs:
         run: |
           helm registry login --username "$GITHUB_ACTOR" --password-stdin "${REPOSITORY%%/*}" <<<"$GH_TOKEN"
           helm push "juneau-$VERSION.tgz" "oci://$REPOSITORY/charts"
+          helm push "juneau-tenant-$VERSION.tgz" "oci://$REPOSITORY/charts"
       - name: Publish the release page
         run: gh release create "v$VERSION" --verify-tag --title "juneau $VERSION" --notes-file NOTES.md ./*

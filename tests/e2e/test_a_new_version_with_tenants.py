@@ -52,7 +52,7 @@ def earlier(cluster, earlier_image, untouched, tmp_path):
     yield cluster
     for name in ("ada", "bob"):
         cluster.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
-    cluster.kubectl("delete", "namespaces", "ada", "bob")
+    cluster.kubectl("delete", "namespaces", "ada", "bob", "juneau-tenants")
     follow(cluster, "remove")
     follow(cluster, "purge")
     wait_until_gone(lambda: node_state.read(cluster) ^ untouched)

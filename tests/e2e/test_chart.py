@@ -75,7 +75,9 @@ def test_a_release_describes_its_image(image: Path, tmp_path: Path) -> None:
     checked = subprocess.check_output(["sha256sum", "--check", "SHA256SUMS"], cwd=tmp_path, text=True)
     assert checked.count(": OK") == len(list(tmp_path.iterdir())) - 1
     pinned = f"registry.example/juneau@{images.manifest(image)[1]}"
-    [chart], [bill] = tmp_path.glob("*.tgz"), tmp_path.glob("*.cdx.json")
+    [chart], [bill] = tmp_path.glob("juneau-[0-9]*.tgz"), tmp_path.glob("*.cdx.json")
+    [tenant_chart] = tmp_path.glob("juneau-tenant-*.tgz")
+    assert "kind: Vpc" in template(chart=tenant_chart).stdout
     lines = map(str.split, template(chart=chart).stdout.splitlines())
     assert {words[1] for words in lines if words[:1] == ["image:"]} == {pinned}
     assert "example/juneau:own\n" in template("--set=image.tag=own", chart=chart).stdout

@@ -126,5 +126,4 @@ def test_revoking_access(juneau):
     finally:
         for name in ("ada", "bob"):
             juneau.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
-        juneau.kubectl("delete", "namespaces", "ada", "bob")  # bob still has its label
-        juneau.kubectl("delete", "subnet/ada", "subnet/bob", "vpc/ada", "vpc/bob")
+        follow(juneau, "uninstall", PAGE)  # bob still has its label

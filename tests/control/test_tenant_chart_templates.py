@@ -1,0 +1,71 @@
+"""What the chart in deploy/tenant renders. tests/e2e/test_with_tenants_chart.py installs it."""
+
+import pytest
+import yaml
+
+from juneau.control import manifest_reader
+from juneau.control.api import admission
+from juneau.control.api.cluster_settings import Installation
+from juneau.model.tenant_trust import Tenancy
+from tests.control.admission_kit import existing
+from tests.doc_blocks import ROOT
+from tests.helm_template import template
+from tests.manifest_text import vpc
+
+pytestmark = pytest.mark.api  # they start no API server, but only that suite may need Helm
+
+CHART = ROOT / "deploy/tenant"
+ROUTED = "--set=routed.cidr=100.80.1.0/24,routed.ports={8786}"
+
+
+def rendered(*options, name="ada"):
+    done = template(f"--name-template={name}", *options, chart=CHART)
+    assert done.returncode == 0, done.stderr
+    found = filter(None, yaml.safe_load_all(done.stdout))
+    return {f"{each['kind']} {each['metadata']['name']}": each for each in found}
+
+
+def test_by_default_a_tenant_reaches_only_itself():
+    found = rendered()
+    assert found.keys() == {"Namespace ada", "ResourceQuota tenant", "Vpc ada", "Subnet ada"}
+    assert found["Vpc ada"]["spec"] == {
+        "allowedNamespaces": {"matchLabels": {"kubernetes.io/metadata.name": "ada"}},
+        "service": {"internal": True},
+    }
+
+
+@pytest.mark.parametrize("name", ["ada", "1234"])
+def test_strict_tenancy_admits_all_values_without_a_warning(name):
+    found = rendered(ROUTED, "--set=egress.enabled=true,apiServer=true,consume=true", name=name)
+    del found["ResourceQuota tenant"]
+    manifests = manifest_reader.parse(yaml.safe_dump_all(found.values()))
+    cluster = existing(vpc("default", "{routedCIDRs: [100.80.0.0/16]}"))
+    assert admission.check(manifests, Installation(tenancy=Tenancy(strict=True)), cluster) == []
+
+
+def test_an_empty_list_of_domains_is_kept():
+    found = rendered("--set=egress.enabled=true", "--set-json=egress.allowedDomains=[]")
+    assert found["NATGateway ada"]["spec"]["allowedDomains"] == []
+
+
+def test_the_name_of_a_user_stays_text():
+    found = rendered('--set-json=users=["oidc: a, b}"],groups=["007"]')
+    subjects = [(each["kind"], each["name"]) for each in found["RoleBinding tenant-edit"]["subjects"]]
+    assert subjects == [("User", "oidc: a, b}"), ("Group", "007")]
+
+
+@pytest.mark.parametrize(
+    ("option", "text"),
+    [
+        ("--set=podSecurity=privileged", "podSecurity"),
+        ("--set=egress.allowedDomain={example.com}", "allowedDomain"),
+        ("--set=egress.allowedDomains=null", "allowedDomains"),
+        ("--set=routed.ports={80}", "without routed.cidr"),
+        ("--namespace=ada", "could edit Helm's record"),
+        ("--name-template=a.b", "no dot"),
+    ],
+)
+def test_a_mistake_is_refused(option, text):
+    done = template("--name-template=ada", option, chart=CHART)
+    assert done.returncode != 0
+    assert text in done.stderr
