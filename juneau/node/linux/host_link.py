@@ -34,6 +34,14 @@ IFNAME: Final = "juneau0"
 GATEWAY_SOURCE: Final = IPv4Address(abi.GATEWAY_SOURCE)
 EGRESS_SOURCES: Final = IPv4Network((abi.EGRESS_FIRST_SOURCE, 25))
 """The sources of the flows that the node relays: one for each egress address."""
+NODE_PORT_TARGETS: Final = IPv4Network((abi.NODE_PORT_BASE, 16))
+_WITHOUT_REVERSE_DNAT: Final = (
+    f"iifname {IFNAME} ip saddr {NODE_PORT_TARGETS} ct direction original drop",
+    f"iifname {IFNAME} ip saddr {NODE_PORT_TARGETS} ct state invalid drop",
+)
+"""Once its conntrack entry is gone, a backend's packet would keep this source. A client that follows its
+peer's address, as WireGuard does, would adopt it.
+"""
 _MAC: Final = Mac("02:00:a9:fe:4d:01")
 """The MAC of `juneau0`. It is fixed, because udev replaces random ones."""
 TABLE: Final = nftables.Table("ip", "juneau")
@@ -52,7 +60,19 @@ RULES: Final = nftables.Rules(
         nftables.Chain(
             "answers",
             "filter hook input priority filter",
-            (f"iifname {IFNAME} ip daddr {HOST_LINK_ADDRESS.ip} ct state new,invalid drop",),
+            (
+                f"iifname {IFNAME} ip daddr {HOST_LINK_ADDRESS.ip} ct state new,invalid drop",
+                *_WITHOUT_REVERSE_DNAT,
+            ),
+        ),
+        nftables.Chain(
+            "internal_sources",
+            "filter hook forward priority filter",
+            (
+                *_WITHOUT_REVERSE_DNAT,
+                # NAT skips an invalid packet, such as a FIN without a conntrack entry.
+                f"iifname {IFNAME} oifname != {IFNAME} ip saddr {HOST_NAT_SOURCE} ct state invalid drop",
+            ),
         ),
     ),
 )

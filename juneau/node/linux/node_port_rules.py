@@ -17,13 +17,13 @@ from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 from typing import Final, TypeAlias
 
 from juneau.model.ids import Protocol
-from juneau.node.linux import conntrack, nft_elements, nftables
+from juneau.node.linux import conntrack, host_link, nft_elements, nftables
 from juneau.node.linux.nft_elements import Element
 from juneau.node.linux.routed_cidr_routes import LAST_NODE_UID
 from juneau.packetplane.bpf import abi
 
 TABLE: Final = nftables.Table("ip", "juneau_in")
-RANGE: Final = IPv4Network((abi.NODE_PORT_BASE, 16))
+RANGE: Final = host_link.NODE_PORT_TARGETS
 """The DNAT targets that stand for node ports: the last two bytes of each address are the port number. Linux
 routes these addresses, and no Pod or machine can have one.
 """
