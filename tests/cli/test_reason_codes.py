@@ -6,6 +6,7 @@ import pytest
 
 from juneau.cli.kubectl import legacy_reason_codes
 from juneau.control.api import resources as res
+from juneau.control.api.resources import unknown_values
 from juneau.model.dns_answer_source import OriginKind
 from tests.cli.simulated_cluster import core, network, ours, pod, world
 
@@ -49,6 +50,23 @@ def test_only_an_unrequested_blackhole_is_a_problem_and_has_its_root_cause(kind,
         assert "drops packets to 10.8.0.0/16" in problem["cause"]
         assert problem["cause"].endswith(ROOT_CAUSE)
         assert problem["advice"] == "create it"
+
+
+@pytest.mark.root
+@pytest.mark.slow
+@pytest.mark.parametrize("controller", ["later", "same"])
+def test_a_route_of_a_later_release_needs_an_upgrade(controller):
+    table = ours("RouteTable", "blue", vpc="blue", routes=ROUTES[:1])
+    with world(*network("blue", "10.80.0.0/24"), pod("client", "blue"), table) as cluster:
+        if controller == "later":
+            fields = {"via": res.Via.model_construct(type="vpn"), "state": "Active"}
+        else:
+            fields = {"reason": "UnknownType", "message": unknown_values.explain("type", "vpn")}
+        rewrite_routes(cluster, cluster.store.objects.get(res.RouteTable, "blue"), fields)
+
+        assert cluster.trace("client", "10.7.0.1:80")["advice"] == "upgrade juneau"
+        if controller == "same":
+            assert [each["advice"] for each in cluster.run("audit").problems] == ["upgrade juneau"]
 
 
 def test_a_condition_is_followed_by_its_reason():

@@ -1,5 +1,6 @@
 """A value that a later release has added to an enumeration fails closed, for its own entry alone."""
 
+import json
 from typing import Literal, get_args, get_origin
 
 import pytest
@@ -15,6 +16,7 @@ from juneau.model.cluster import ClusterView
 from juneau.node.features.registry import KINDS
 from juneau.node.sync import view_builder
 from tests.control.cluster import Cluster
+from tests.control.stale_webhooks import Webhooks
 from tests.manifest_text import vpc
 
 LATER = {"dst": "192.168.7.0/24", "via": {"type": "vpn", "vpn": "office"}}
@@ -68,6 +70,38 @@ async def test_manifests_and_admission_refuse_it_and_a_write_keeps_it():
     with pytest.raises(StoreError, match=r"spec\.routes\.0\.via\.type: Input should be"):
         await client.read_in_time_slices(res.RouteTable, found)
     assert '"type":"vpn"' in client.read(res.RouteTable, found).model_dump_json(warnings="error")
+
+
+@pytest.mark.parametrize("mutates", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "known", "later"),
+    [
+        ("RouteTable", {"vpc": "blue"}, {"routes": [LATER]}),
+        ("Vpc", {}, {"flowLog": "All"}),
+        ("Subnet", {"vpc": "blue", "cidr": "10.80.0.0/24"}, {"allowedNamespaces": LATER_SELECTOR}),
+        ("DNSRecord", {"zone": "shop", "name": "www", "sources": [{"ip": "10.80.0.9"}]}, {"type": "SRV"}),
+    ],
+)
+async def test_a_stored_object_can_be_labelled_and_finish_its_deletion(kind, known, later, mutates):
+    def item(spec, **metadata):
+        return {
+            "apiVersion": res.API_VERSION,
+            "kind": kind,
+            "metadata": {"name": "a", **metadata},
+            "spec": spec,
+        }
+
+    async def is_allowed(new, old):
+        return (await Webhooks().ask(json.dumps(new), old, mutates=mutates))["allowed"]
+
+    spec = known | later
+    in_use = {"finalizers": ["juneau.loutres.me/in-use"]}
+    deleted = {"deletionTimestamp": "2027-01-01T00:00:00Z"}
+    assert await is_allowed(item(spec, labels={"team": "a"}, **in_use), item(spec, **in_use))
+    assert await is_allowed(item(spec, **deleted), item(spec, **deleted, **in_use))
+    if not mutates:
+        assert not await is_allowed(item(spec), None)
+        assert not await is_allowed(item(spec), item(known))
 
 
 async def test_the_controller_reports_an_unknown_route():

@@ -13,6 +13,7 @@ from juneau.control.api.graph.deletion_protection import DELETING
 from juneau.control.api.resources import Key, Resource
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 from juneau.control.api.resources.routing_and_peering import ResolvedRoute, ResolvedTransitRoute
+from juneau.control.api.resources.unknown_values import UNKNOWN_TYPE
 
 _MOST_STEPS: Final = 5
 
@@ -92,7 +93,7 @@ def drops_on_request(table: AnyTable, route: AnyRoute) -> bool:
     If the spec has several routes to the destination, the first one counts.
     """
     if isinstance(route, ResolvedRoute):
-        return route.via.type == "blackhole"
+        return route.via.type == "blackhole" and route.reason != UNKNOWN_TYPE
     assert isinstance(table, res.TransitGatewayRouteTable)
     return next((not each.attachment for each in table.spec.routes if each.dst == route.dst), False)
 

@@ -386,8 +386,9 @@ async def _resource(request: Mapping[str, Any], field: str) -> Resource | None:
     if not received:
         return None
     kind = KINDS[received["apiVersion"], received["kind"]]
-    # An object with a later release's value can still be corrected or deleted.
-    is_stored = field == "oldObject"
+    # An object with a later release's value can still be corrected, labelled, or lose its finalizer.
+    old = request.get("oldObject") or None
+    is_stored = old is not None and received.get("spec") == old.get("spec")
     return await read_in_time_slices(
         kind, received | {"metadata": _metadata(request, field)}, is_stored=is_stored
     )

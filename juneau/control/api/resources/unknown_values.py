@@ -3,7 +3,7 @@
 During an upgrade or after a rollback, stored objects can have such values. A reader that skipped the object
 would keep its previous version, with routes and permissions that were removed since. So the value is read as
 it is, and the code that uses the field must fail closed for one that it does not know. Manifests and
-admission still refuse it.
+admission still refuse it in a new or changed spec.
 """
 
 from __future__ import annotations
@@ -30,6 +30,9 @@ def _keep_unknown(value: object, validate: ValidatorFunctionWrapHandler, info: V
 
 EXTENSIBLE: Final = WrapValidator(_keep_unknown)
 """Put it into the `Annotated` of each enumeration that nodes read."""
+
+UNKNOWN_TYPE: Final = "UnknownType"
+"""The reason of a route whose type the controller does not know. The status lists it as a blackhole."""
 
 
 def explain(field: str, value: str) -> str:
