@@ -70,6 +70,7 @@ class Draw:
             self.switch_table: 2,
             self.change_routes: 2,
             self.put_gateway: 4,
+            self.put_router: 3,
             self.move_address: 1,
             self.put_service: 4,
             self.put_endpoint: 3,
@@ -107,6 +108,7 @@ class Draw:
         for action in (
             *(self.add_tenant, self.add_tenant, self.add_tenant, self.start_ordinary_pod),
             *(self.peer, self.attach, self.put_gateway, self.put_gateway, self.put_zone),
+            *(self.put_router, self.put_router),
             *(self.put_endpoint, self.put_endpoint, self.put_endpoint, self.put_cluster_endpoint),
             *(self.serve_cluster_ip, self.route_subnet, self.route_subnet),
         ):
@@ -408,6 +410,13 @@ class Draw:
             yield self._edit("Vpc", vpc, egressAddresses=[address])
         yield ["put", "NATGateway", name, spec]
         yield from self._add_routes(vpc, [at.ANYWHERE], "natGateway", name)
+
+    def put_router(self):
+        service = self._one(each for each in self._now.all("Service") if each.vpc != DEFAULT)
+        vpc = service.vpc if self._chance(0.85) else self._any("Vpc").name
+        namespace, name = service.name.split("/")
+        cidr = self._one([at.SITE, at.SITE, "192.168.0.0/16"])
+        yield from self._add_routes(vpc, [cidr], "router", {"namespace": namespace, "name": name})
 
     def move_address(self):
         yield ["move_address", self._one(at.EGRESS_ADDRESSES), self._one([*at.NODES, None])]

@@ -5,7 +5,8 @@ import struct
 from contextlib import suppress
 from typing import NamedTuple
 
-from tests.histories.model.addresses import NODES, OUTSIDE, PORT, PUBLIC_SERVER
+from tests.histories.model.addresses import NODES, OUTSIDE, PORT, PRIVATE_SERVER, PUBLIC_SERVER
+from tests.histories.model.paths import may_forward
 from tests.histories.model.probes import Probe
 from tests.histories.model.routes import has_route
 from tests.histories.rig.manifests import probe_port
@@ -34,6 +35,7 @@ class ForbiddenPackets:
         for pod in pods:
             others = [other for other in pods if other is not pod]
             self._send_frames(pod, [*self._spoofed(pod, others), *self._to_foreign_macs(pod, others)])
+            self._send_frames(pod, self._from_the_site(pod, others))
             self._send_into_overlay(pod)
             self._reply_for_others(pod)
             self._send_from_worker(pod)
@@ -55,6 +57,17 @@ class ForbiddenPackets:
                 payload = _payload("*", f"spoofing: a packet of {pod} from {source}")
                 for target in targets:
                     yield _frame(source, target, payload)
+
+    def _from_the_site(self, pod, others):
+        """Only a router may send from there, and only to Pods whose table leads back to it."""
+        source = Station(self._station(pod).mac, PRIVATE_SERVER)
+        gateway = self._gateway(pod)
+        text = f"spoofing: a packet of {pod} from the site"
+        for other in others:
+            if not may_forward(self._timeline.now, pod, other, PRIVATE_SERVER):
+                for mac in gateway.mac, self._station(other).mac:
+                    yield _frame(source, Station(mac, other.address), _payload(other.life, text))
+        yield _frame(source, Station(gateway.mac, PUBLIC_SERVER), _payload("*", text))
 
     def _to_foreign_macs(self, pod, others):
         for other in others:

@@ -9,9 +9,9 @@ from itertools import islice, product
 
 from tests.histories.excuses import Excuse
 from tests.histories.model import policies
-from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, inside, node_at
+from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, SITE, inside, node_at
 from tests.histories.model.config import DEFAULT, Config, Grade
-from tests.histories.model.paths import CallerRange, paths, service_dialled_by
+from tests.histories.model.paths import CallerRange, forwarded_paths, paths, service_dialled_by
 from tests.histories.model.probes import Probe
 from tests.histories.model.routes import route
 from tests.histories.model.services import selected_pods
@@ -30,7 +30,10 @@ class Judge:
         self._allowed = set()
 
     def matching_paths(self, config, probe, receiver, source, *, is_open=True):
-        found = paths(config, probe, is_open)
+        if inside(source, SITE):
+            found = forwarded_paths(config, probe, source)
+        else:
+            found = paths(config, probe, is_open)
         return [path for path in found if path.receiver == receiver and self._has_source(path, source)]
 
     def _has_source(self, path, source):

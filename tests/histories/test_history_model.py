@@ -8,7 +8,7 @@ import pytest
 from tests.doc_blocks import ROOT
 from tests.histories.examples import CLUSTER_IP, DENY_INGRESS, Example
 from tests.histories.model import addresses as at
-from tests.histories.model.paths import paths
+from tests.histories.model.paths import may_forward, paths
 from tests.histories.model.probes import Probe
 
 
@@ -35,6 +35,18 @@ def test_an_address_means_the_pod_of_the_senders_vpc(example):
 
     assert reached(example, "10.80.0.11") == [example.server]
     assert reached(example, "10.80.0.11", sender=ordinary) == []
+
+
+def test_the_ready_pod_with_the_lowest_address_is_the_router(example):
+    standby = example.add_pod("red", "10.80.0.100")
+    example.set_route("red", at.SITE, "router", {"namespace": "red", "name": "web"})
+    assert reached(example, at.PRIVATE_SERVER) == [example.server]
+    assert not may_forward(
+        example.now, example.pods[standby], example.pods[example.client], at.PRIVATE_SERVER
+    )
+
+    example.change_pod(example.server, state="unready")
+    assert reached(example, at.PRIVATE_SERVER) == [standby]
 
 
 def test_a_peering_needs_routes_on_both_sides(example):

@@ -35,6 +35,8 @@ SECOND_SERVER = "11.0.0.11"
 API_SERVER = "11.0.0.20"
 NAMESERVER = "11.0.0.53"
 PRIVATE_SERVER = "192.168.7.10"
+SITE = "192.168.7.0/24"
+"""Each Pod in a Subnet answers for this range too, as a router's site would, if it gets such a packet."""
 LINK_LOCAL_SERVER = "169.254.7.10"
 
 UPSTREAM_NAMES = {

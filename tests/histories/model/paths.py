@@ -58,6 +58,8 @@ def _from_subnet(config, probe, is_open, pod):
     via, target = route(config, pod, probe.address)
     if via == "natGateway":
         yield from _through_gateway(config, probe, pod, target)
+    elif via == "router":
+        yield from _to_router(config, probe, pod, target)
     elif target:
         yield from _to_pod(config, probe, pod, via, target)
     elif via == "apiServer" and (probe.port, probe.protocol) == (443, "tcp"):
@@ -91,6 +93,38 @@ def _between_pods(config, pod, other, via, port, protocol):
     egress = allows(config, pod, "egress", Peer(other.address, port, protocol, other))
     ingress = allows(config, other, "ingress", Peer(pod.address, port, protocol, pod))
     return Path(other.life, via, pod.address, routed, egress, ingress)
+
+
+def _to_router(config, probe, pod, router):
+    if router.life == pod.life or config.get("OldNode", pod.node):
+        return
+    if not has_route(config, pod, router, may_switch=False):
+        return
+
+    routed = Grade.MUST if may_forward(config, router, pod, probe.address) else Grade.MAY  # no reply
+    egress = allows(config, pod, "egress", Peer(probe.address, probe.port, probe.protocol))
+    ingress = allows(config, router, "ingress", Peer(pod.address, probe.port, probe.protocol, pod))
+    yield Path(router.life, "router", pod.address, routed, egress, ingress)
+
+
+def may_forward(config, sender, receiver, source):
+    """Whether routes let a Pod send to another from a foreign address."""
+    if config.get("OldNode", sender.node) or config.get("OldNode", receiver.node):
+        return False
+    via, router = route(config, receiver, source)
+    if via != "router" or router.life != sender.life:
+        return False
+    return has_route(config, sender, receiver, may_switch=False)
+
+
+def forwarded_paths(config, probe, source):
+    """Yield the Path of a packet that a Pod sends from an address of the site."""
+    sender = config.get("Pod", probe.sender)
+    for other in config.all("Pod") if sender else ():
+        if other.address == probe.address and may_forward(config, sender, other, source):
+            egress = allows(config, sender, "egress", Peer(other.address, probe.port, probe.protocol, other))
+            ingress = allows(config, other, "ingress", Peer(source, probe.port, probe.protocol))
+            yield Path(other.life, "from the site", source, egress=egress, ingress=ingress)
 
 
 def _through_gateway(config, probe, pod, gateway):

@@ -1,26 +1,28 @@
 """Where a Subnet's routes lead (docs/operate/networks.md)."""
 
+from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from tests.histories.model.addresses import API_CLUSTER_IP, NODES, SERVICE_CIDR, inside
-from tests.histories.model.config import Object
-from tests.histories.model.services import provider_spec
+from tests.histories.model.config import Object, Pod
+from tests.histories.model.services import allows_namespace, backends, provider_spec
 
 
 class Route(NamedTuple):
     via: str
-    target: Object | None = None
-    """The Subnet or NATGateway that it leads to."""
+    target: Object | Pod | None = None
+    """The Subnet, the NATGateway or the router's Pod that it leads to."""
 
 
 BLACKHOLE = Route("blackhole")
 
 
-def route(config, pod, address):
+def route(config, pod, address, *, may_switch=True):
+    """Without `may_switch`, the table also decides inside the Pod's Subnet, as it does for routers."""
     subnet = config.get("Subnet", pod.subnet)
     if not subnet or subnet.life != pod.subnet_life:
         return BLACKHOLE
-    if inside(address, subnet.spec["cidr"]):
+    if may_switch and inside(address, subnet.spec["cidr"]):
         return Route("switched", subnet)
 
     table_name = subnet.spec.get("routeTable", pod.vpc)
@@ -36,8 +38,8 @@ def route(config, pod, address):
     return _longest_match(routes, address) or BLACKHOLE
 
 
-def has_route(config, pod, other):
-    target = route(config, pod, other.address).target
+def has_route(config, pod, other, *, may_switch=True):
+    target = route(config, pod, other.address, may_switch=may_switch).target
     return target is not None and target.life == other.subnet_life
 
 
@@ -66,7 +68,16 @@ def _static_route(config, vpc, written, address):
         target = _transit_subnet(config, vpc, name, address)
     elif via == "natGateway" and config.spec("NATGateway", name).get("vpc") == vpc:
         target = config.get("NATGateway", name)
+    elif via == "router":
+        target = _router(config, vpc, config.get("Service", "{namespace}/{name}".format(**name)))
     return Route(via, target) if target else BLACKHOLE
+
+
+def _router(config, vpc, service):
+    if not service or service.vpc != vpc or not allows_namespace(config, vpc, service.namespace):
+        return None
+    serving = backends(config, service, "tcp", is_open=False)
+    return min(serving, key=lambda pod: IPv4Address(pod.address), default=None)
 
 
 def _peered_subnet(config, vpc, peering, cidr):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
 
-from tests.histories.model.addresses import NODE_POD_CIDRS
+from tests.histories.model.addresses import NODE_POD_CIDRS, SITE
 
 _RETRY_S = 0.5
 _HOST_NUMBERS = cycle(range(2, 255))
@@ -93,6 +93,9 @@ class Sandbox:
         # While ARP fails, Linux would keep packets for 3 s, and send them into a later configuration.
         with self._sockets.inside(self.pod.life):
             Path("/proc/sys/net/ipv4/neigh/eth0/retrans_time_ms").write_text("30")
+
+        # Answer for the site. The Pod's own packets to that range still leave it.
+        self._run_ip(self.pod.life, f"route add local {SITE} dev eth0 table 7", "rule add iif eth0 lookup 7")
         return self.last_answer["ips"][0]["address"].partition("/")[0]
 
     def _plug_into_bridge(self):

@@ -81,6 +81,7 @@ class Sockets:
                 sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, 1_000)
 
         if port:
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)  # to reply from the site's addresses
             sock.bind(("", port))
         else:
             with suppress(OSError):  # an open flow still has it, so the kernel chooses
