@@ -162,7 +162,13 @@ class Nodes:
         self.apply(res.RouteTable, name, vpc=name, routes=[route])
 
     def add_pod(
-        self, name: str, subnet: str, node: str, address: str, probes: Mapping[int, int] | None = None
+        self,
+        name: str,
+        subnet: str,
+        node: str,
+        address: str,
+        probes: Mapping[int, int] | None = None,
+        labels: Mapping[str, str] | None = None,
     ) -> None:
         """Do what the kubelet and the CNI plugin do. Return as soon as the Pod's containers could start.
 
@@ -171,7 +177,7 @@ class Nodes:
         annotations = {f"{res.ANNOTATION}subnet": subnet, f"{res.ANNOTATION}address": address}
         if probes:
             annotations[res.ANNOTATION + probe_ports.ANNOTATION] = probe_ports.write(probes)
-        metadata = {"name": name, "namespace": "default", "annotations": annotations}
+        metadata = {"name": name, "namespace": "default", "annotations": annotations, "labels": labels or {}}
         self._apply(res.Pod.model_validate({"metadata": metadata, "spec": {"nodeName": node}}))
         interface = self.call(
             self.store.get(res.NetworkInterface, generated_names.interface(name), "default")

@@ -302,13 +302,22 @@ def trace(
     ],
     name: Name = "lab",
     output: OutputOption = Format.table,
+    router: Annotated[
+        str,
+        typer.Option(
+            autocompletion=completion.pods, help="The Pod that forwards an external client's packet."
+        ),
+    ] = "",
 ) -> None:
     """Say which route or rule lets a packet pass or stops it, and what to do. No packet is sent.
 
     Exits with 1 if the packet does not pass.
     """
-    source = source if "/" in source else f"default/{source}"
-    found = _ask(name, "trace", {"source": source, "target": target})
+    sender = router or source
+    query = {"source": sender if "/" in sender else f"default/{sender}", "target": target}
+    if router:
+        query["forwarded_from"] = source
+    found = _ask(name, "trace", query)
     if output is Format.json:
         emit_json(found)
     else:

@@ -97,6 +97,8 @@ OTHER_CHANGES = [
     _routes("{dst: 10.81.0.0/24, via: {type: vpcPeering, vpcPeering: bridge}}"),
     _routes("{dst: 10.81.0.0/24, via: {type: transitGateway, transitGateway: hub}}"),
     _routes("{dst: 0.0.0.0/0, via: {type: natGateway, natGateway: out}}"),
+    _routes("{dst: 192.168.7.0/24, via: {type: router, router: {namespace: default, name: web}}}"),
+    backends("web", pod="p0").replace("10.244.0.9", "10.80.0.5"),
 ]
 _WITH_STATUS = [
     kind

@@ -1,12 +1,8 @@
 """Unchanged servers that learn their callers, as a team would deploy them: nginx, grpcio and PgBouncer."""
 
-import re
-import shutil
-import subprocess
 
 import yaml
 
-from e2e.cluster.client import prepare
 from tests.doc_blocks import ROOT
 from tests.e2e import images
 
@@ -41,21 +37,7 @@ stats_users = red, blue
 
 
 def image(folder):
-    """Return the tools' image with this machine's nginx and PgBouncer, and the libraries that it lacks."""
-    (tools,) = (each for each in prepare()[1] if each.name == "tools.tar")
-    layers = images.layers(tools, folder)
-    present = subprocess.check_output(["tar", "-tzf", layers[0]], text=True)
-    top = folder / "servers"
-    for place in ("usr/bin", "usr/lib", "var/lib/nginx"):
-        (top / place).mkdir(parents=True)
-    for program in map(shutil.which, ("nginx", "pgbouncer")):
-        shutil.copy(program, top / "usr/bin")
-        for name, path in re.findall(
-            r"(\S+) => (/\S+)", subprocess.check_output(["ldd", program], text=True)
-        ):
-            if f"/{name}\n" not in present:
-                shutil.copy(path, top / "usr/lib" / name)
-    return images.pack(IMAGE, top, *layers)
+    return images.tools_with(IMAGE, folder, "nginx", "pgbouncer", directories=["var/lib/nginx"])
 
 
 def _object(version, kind, name, **fields):

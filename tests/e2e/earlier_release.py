@@ -20,6 +20,7 @@ from tests.e2e.objects import ours
 EARLIER: Final = "34e8d3acc12ce0ead9fa1e67f289753148d263b8"
 BEFORE_EGRESS_ADDRESSES: Final = "be642acb2176a66ff92040772fc88d139ab84be7"  # 0.6.0
 BEFORE_ROUTED_SUBNETS: Final = "67f9699bdbc91ee8f98653d37ace97491ba5301a"  # 0.7.0
+BEFORE_ROUTERS: Final = "34e8d3acc12ce0ead9fa1e67f289753148d263b8"  # 0.8.0
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
 

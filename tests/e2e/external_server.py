@@ -12,8 +12,8 @@ from typing import Final
 from e2e.cluster.client import Client, Host
 from tests.waiting import wait_until
 
-ADDRESS: Final = "198.51.100.10"
-_ROUTER: Final = "198.51.100.1"
+_NETWORK: Final = "198.51.100"
+ADDRESS: Final = f"{_NETWORK}.10"
 _SERVER: Final = """
 import hashlib, http.server, socketserver
 
@@ -37,36 +37,40 @@ with socketserver.ThreadingTCPServer(("", 80), Handler) as server:
 
 
 @contextmanager
-def server(cluster: Client, folder: Path, *more: str) -> Iterator[Host]:
+def server(
+    cluster: Client, folder: Path, *more: str, name: str = "outside", network: str = _NETWORK
+) -> Iterator[Host]:
     """Serve `folder` on port 80 of ADDRESS and of `more` addresses.
 
-    `/client` names the caller, and `/key-digest` returns the SHA-256 of the header Authorization.
+    `/client` names the caller, and `/key-digest` returns the SHA-256 of the header Authorization. A further
+    server needs its own `name` and `network`, a /24 in which it has `.10`.
     """
+    own, gateway = f"{network}.10", f"{network}.1"
     router = cluster.router
     command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", sys.executable, "-c", _SERVER]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as process:
         try:
             process.stdout.readline()
-            outside = Host("outside", ["nsenter", f"--target={process.pid}", "--net"])
+            outside = Host(name, ["nsenter", f"--target={process.pid}", "--net"])
             _ip(
                 router,
-                f"link add outside type veth peer name eth0 netns {process.pid}",
-                f"address add {_ROUTER}/24 dev outside",
-                "link set outside up",
-                *(f"route add {address} via {ADDRESS}" for address in more),
+                f"link add {name} type veth peer name eth0 netns {process.pid}",
+                f"address add {gateway}/24 dev {name}",
+                f"link set {name} up",
+                *(f"route add {address} via {own}" for address in more),
             )
             router.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
             _ip(
                 outside,
-                *(f"address add {address} dev eth0" for address in (f"{ADDRESS}/24", *more)),
+                *(f"address add {address} dev eth0" for address in (f"{own}/24", *more)),
                 "link set lo up",
                 "link set eth0 up",
-                f"route add default via {_ROUTER}",
+                f"route add default via {gateway}",
             )
-            wait_until(lambda: "state UP" in router.run("ip", "link", "show", "outside").stdout)
+            wait_until(lambda: "state UP" in router.run("ip", "link", "show", name).stdout)
             yield outside
         finally:
-            router.run("ip", "link", "delete", "outside", check=False)
+            router.run("ip", "link", "delete", name, check=False)
             process.kill()
 
 

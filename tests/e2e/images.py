@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from e2e.cluster.client import Client
+from e2e.cluster.client import Client, prepare
 from tests.doc_blocks import ROOT
 
 PYTHON: Final = "docker.io/library/python:3"
@@ -21,6 +24,26 @@ def pack(name: str, folder: Path, *below: Path) -> Path:
     subprocess.run([_PACK, "layer", folder, layer], check=True)
     subprocess.run([_PACK, "image", image, name, *below, layer], check=True)
     return image
+
+
+def tools_with(name: str, folder: Path, *programs: str, directories: Sequence[str] = ()) -> Path:
+    """Return the tools' image with these programs of this machine, and the libraries that it lacks."""
+    (tools,) = (each for each in prepare()[1] if each.name == "tools.tar")
+    below = layers(tools, folder)
+    present = subprocess.check_output(["tar", "-tzf", below[0]], text=True)
+    top = folder / "programs"
+    for place in ("usr/bin", "usr/lib", *directories):
+        (top / place).mkdir(parents=True)
+
+    for program in map(shutil.which, programs):
+        shutil.copy(program, top / "usr/bin")
+        needed = subprocess.run(
+            ["ldd", program], capture_output=True, text=True, check=False
+        )  # it may be static
+        for library, path in re.findall(r"(\S+) => (/\S+)", needed.stdout):
+            if f"/{library}\n" not in present:
+                shutil.copy(path, top / "usr/lib" / library)
+    return pack(name, top, *below)
 
 
 def tag_tools(cluster: Client, *names: str) -> None:

@@ -125,6 +125,13 @@ def trace(
     ],
     output: OutputOption = Format.table,
     node: Annotated[str, typer.Option(help="The node at which an external client's packet arrives.")] = "",
+    router: Annotated[
+        str,
+        typer.Option(
+            help="The Pod that forwards an external client's packet. By default, the router to which a"
+            " target Pod's table leads the client's address."
+        ),
+    ] = "",
 ) -> None:
     """Say which rule, route or missing backend stops a packet.
 
@@ -133,7 +140,7 @@ def trace(
     cluster: Cluster = context.obj
     if "://" in target:
         fail(f"--to {target}: write the host and the port, such as web:80, instead of a URL", USAGE)
-    path = Trace(cluster, source, node)
+    path = Trace(cluster, source, node, router)
     found = path.to(target)
     report([*path.facts, *objects.notes(cluster)], found, output)
 

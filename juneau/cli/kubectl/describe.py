@@ -13,6 +13,7 @@ from juneau.cli.kubectl import (
     pod_checks,
     pod_denial_events,
     routed_subnet_report,
+    router_report,
     service_checks,
     service_exposure,
     system_pod_checks,
@@ -77,6 +78,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield _pod_routes(cluster, resource)
             yield _pod_caller_range(cluster, resource)
             yield routed_subnet_report.of_pod(cluster, resource)
+            yield router_report.of_pod(cluster, resource)
         case res.NetworkPolicy():
             yield of_policy(cluster, resource)
         case Service():
@@ -86,6 +88,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield service_exposure.client_addresses(cluster, resource)
             yield service_exposure.isolation(cluster, resource)
             yield _selected(cluster, resource)
+            yield router_report.of_service(cluster, resource)
             yield api_server_backends.notes(cluster, [resource])
         case Subnet():
             yield _subnet(cluster, resource)
@@ -97,6 +100,8 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
         case _:
             header, row = rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
+    if isinstance(resource, res.RouteTable):
+        yield router_report.of_table(cluster, resource)
     if isinstance(resource, VpcEndpoint):
         yield (("dns name", name) for name in resource.spec.dns_names)
         if resource.spec.serve_cluster_ip:
@@ -202,7 +207,7 @@ def _with_parts(cluster: Cluster, resource: Resource) -> Iterator[Resource]:
                 for part in cluster.objects.referring(kind, resource):
                     yield from _with_parts(cluster, part)
         case Subnet():
-            yield from filter(None, (_pool(cluster, resource), _table(cluster, resource)))
+            yield from filter(None, (_pool(cluster, resource), table_of(cluster, resource)))
         case Service():
             yield from cluster.objects.referring(VpcEndpoint, resource)
         case res.DNSZone():
@@ -322,6 +327,8 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
         only = "" if domains is None else f", only by spec.allowedDomains ({len(domains)})"
         source = f" from {gateway.spec.egress_address}" if gateway.spec.egress_address else ""
         yield "nat gateway", f"{gateway.name},{source} to public addresses{private}{only}"
+    for table in objects.referring(res.RouteTable, vpc):
+        yield from router_report.of_table(cluster, table)
     for zone in objects.referring(res.DNSZone, vpc):
         yield "dns zone", f"{zone.name}, {zone.spec.domain}"
 
@@ -342,16 +349,17 @@ def _addresses(cluster: Cluster, subnet: Subnet) -> str:
 
 
 def _routes(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
-    table = _table(cluster, subnet)
+    table = table_of(cluster, subnet)
     for route in table.status.routes if table else ():
         yield "route", f"{route.dst} by {route.via.type}, {route.state} in {table}"
+    yield from router_report.of_table(cluster, table)
 
 
 def _pool(cluster: Cluster, subnet: Subnet) -> res.AllocationPool | None:
     return cluster.get(res.AllocationPool, generated_names.subnet_pool(subnet.name))
 
 
-def _table(cluster: Cluster, subnet: Subnet) -> res.RouteTable | None:
+def table_of(cluster: Cluster, subnet: Subnet) -> res.RouteTable | None:
     return cluster.get(res.RouteTable, subnet.spec.route_table or subnet.spec.vpc)
 
 

@@ -94,6 +94,11 @@ def _of_table(cluster: Cluster, table: condition_findings.AnyTable) -> Iterator[
         if route.state != "Active" and not condition_findings.drops_on_request(table, route):
             yield condition_findings.of_route(cluster, table, route)
 
+    summary = table.status.condition("RoutesActive")
+    if summary and summary.reason in ("RouterNotReady", "RouterShadowed"):
+        dst, _, message = summary.message.partition(": ")
+        yield condition_findings.from_message(f"{table} has no router to or from {dst}", message)
+
 
 def _of_pool(cluster: Cluster, pool: res.AllocationPool) -> Iterator[Finding]:
     ready = pool.status.condition("Ready")

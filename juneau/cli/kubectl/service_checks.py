@@ -12,6 +12,7 @@ from juneau.cli.kubectl.findings_report import Finding
 from juneau.cli.kubectl.pod_status_summary import containers, state
 from juneau.control.api import resources as res
 from juneau.control.api.admission import node_port_and_ingress
+from juneau.control.api.graph.routers import is_only_for_routes
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ANNOTATION, Pod, Service
 from juneau.model import policy
@@ -33,7 +34,10 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
     problem = service.problem
     if problem and problem.reason in ("OutsideServiceCIDR", *NOT_ALLOWED):
         yield condition_findings.of_service(service, problem)
-    if not policy.has_service_routing(owner.spec) and (owner.name != DEFAULT_VPC or service.shared):
+    lacks_routing = not policy.has_service_routing(owner.spec) and (
+        owner.name != DEFAULT_VPC or service.shared
+    )
+    if lacks_routing and not is_only_for_routes(cluster.objects, service):
         cause = f"{service} belongs to {owner}, which has no Service routing"
         yield Finding(cause, policy.routing_advice(owner.name))
     closed = node_port_and_ingress.closed(cluster.objects, service)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from ipaddress import AddressValueError, IPv4Address
 from typing import Any, Final
 
 from juneau.cli.kubectl import (
@@ -23,13 +24,14 @@ from juneau.cli.kubectl import (
     object_checks,
     pod_checks,
     routed_subnet_report,
+    router_report,
     system_pod_checks,
     trace_from_outside_vpc,
     virtual_service_checks,
     vxlan_check,
 )
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
-from juneau.cli.kubectl.describe import place
+from juneau.cli.kubectl.describe import place, table_of
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api.resources import ANNOTATION, Node, Pod, Service, Subnet
@@ -66,11 +68,11 @@ def cannot_send(cluster: Cluster, pod: Pod) -> list[Finding]:
 
 
 class Trace:
-    def __init__(self, cluster: Cluster, source: str, node: str = "") -> None:
+    def __init__(self, cluster: Cluster, source: str, node: str = "", router: str = "") -> None:
         """Prepare a trace from `source`, which is a Pod or an external address.
 
-        `node` is the node at which the packets of an external address arrive. Raise ClusterError if the Pod
-        or the node does not exist, or if `node` is given for a Pod.
+        `node` is the node at which the packets of an external address arrive, and `router` the Pod that
+        forwards them instead. Raise ClusterError if one of these does not exist, or is given for a Pod.
         """
         self._cluster = cluster
         self._node = cluster.find(Node, node).name if node else ""
@@ -78,6 +80,9 @@ class Trace:
         pod = None if is_address else cluster.find(Pod, source)
         if pod and node:
             raise ClusterError(f"--node is only for an external address, and {pod} is in the cluster")
+        if router and (pod or node):
+            raise ClusterError("--router needs an address in --from, and no --node")
+        self._router = cluster.find(Pod, router) if router else None
         self._sender = pod
         self._address = pod.status.pod_ip if pod else source
         self._vpc = cluster.vpc_of(pod) if pod else DEFAULT_VPC
@@ -93,6 +98,8 @@ class Trace:
         host, _, port = target.partition(":")
         pod = self._pod(host)
         self.facts.append(("to", f"{pod}, {place(self._cluster, pod)}" if pod else target))
+        if router := self._router or self._router_towards(pod):
+            return self._through_router(router, host, port, pod)
         if self._sender is None or self._vpc == DEFAULT_VPC:
             return self._from_host_network(host, port, pod)
         found = self._from_vpc(self._sender, host, port, pod)
@@ -103,7 +110,32 @@ class Trace:
                 return virtual_service_checks.stopped(subnet, host) or found
         return found
 
-    def _from_vpc(self, source: Pod, host: str, port: str, pod: Pod | None) -> list[Finding]:
+    def _router_towards(self, pod: Pod | None) -> Pod | Finding | None:
+        """Return the router through which the target Pod reaches an external client, or why that fails.
+        Return None if the trace concerns no router.
+        """
+        if pod is None or self._sender or self._node:
+            return None
+        subnet = self._cluster.get(Subnet, pod.subnet)
+        table = table_of(self._cluster, subnet) if subnet else None
+        if table is None:
+            return None
+        try:
+            address = IPv4Address(self._address)
+        except AddressValueError as error:
+            raise ClusterError(f"not an address: {error}") from None
+        return router_report.router_for(self._cluster, table, address)
+
+    def _through_router(self, router: Pod | Finding, host: str, port: str, pod: Pod | None) -> list[Finding]:
+        if isinstance(router, Finding):
+            return self._untraced([router])
+        self._vpc = self._cluster.vpc_of(router)
+        if self._vpc == DEFAULT_VPC:
+            return self._untraced([Finding(f"{router} is in the cluster network, which has no routers")])
+        self.facts.append(("enters at", f"the router {router}, {place(self._cluster, router)}"))
+        return self._from_vpc(router, host, port, pod, forwarded_from=self._address)
+
+    def _from_vpc(self, source: Pod, host: str, port: str, pod: Pod | None, **query: str) -> list[Finding]:
         cluster = self._cluster
         self._node = source.spec.node_name
         found = cannot_send(cluster, source)
@@ -124,7 +156,8 @@ class Trace:
                 self.facts.append(("result", "the name has no address"))
                 return dns_query.why_not(cluster, source, answer)
             self.facts.append(("dns", f"{answer.name} is {host}"))
-        query = {"vpc": cluster.vpc_of(pod)} if pod else {}
+        if pod:
+            query["vpc"] = cluster.vpc_of(pod)
         return self._ask(f"{source.namespace}/{source.name}", host, port, **query)
 
     def _from_host_network(self, host: str, port: str, pod: Pod | None) -> list[Finding]:

@@ -20,6 +20,7 @@ from juneau.control.api.resources import (
     EndpointSlice,
     Key,
     Resource,
+    RouteTable,
     Service,
     Subnet,
     Vpc,
@@ -45,6 +46,8 @@ class ServiceController(Controller[Service]):
             yield from self.objects.referring(Service, changed)
         if isinstance(changed, EndpointSlice):
             yield Key("Service", changed.service, changed.namespace)
+        if isinstance(changed, RouteTable):
+            yield from (route.via.router.key for route in changed.spec.routes if route.via.router)
         yield from tenancy.services_concerned(self.objects, changed, self.installation.tenancy)
 
     async def reconcile(self, service: Service) -> None:

@@ -130,10 +130,13 @@ class ControlSocket:
             "remnants": lambda: rows("remnants", connections.remnants(self._node)),
         }
 
-    async def _trace(self, source: str, target: str, vpc: str = "") -> dict[str, Any]:
+    async def _trace(
+        self, source: str, target: str, vpc: str = "", forwarded_from: str = ""
+    ) -> dict[str, Any]:
         age_s = self._progress().get("view_age_s", 0)
+        workers = await self._node.workers.states()
         return trace(
-            self._node, source, target, vpc, view_age_s=age_s, workers=await self._node.workers.states()
+            self._node, source, target, vpc, forwarded_from=forwarded_from, view_age_s=age_s, workers=workers
         )
 
     async def _status(self, path: Path) -> dict[str, Any]:

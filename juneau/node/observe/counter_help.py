@@ -50,7 +50,7 @@ bpf.vlan               drop: the frame has a VLAN tag
 bpf.ipv6               drop: IPv6, which is not supported
 bpf.not_ip             drop: neither IPv4 nor ARP
 bpf.spoofed_mac        drop: the source MAC is not the Pod's
-bpf.spoofed_ip         drop: the source address is not the Pod's
+bpf.spoofed_ip         drop: the source address is not the Pod's, nor one that it may forward to this Pod
 bpf.spoofed_arp        drop: the sender in an ARP packet is not the Pod
 bpf.arp_not_request    drop: an ARP packet that is not a request; replies from Pods are not needed
 bpf.arp_own_address    drop: an ARP request for the Pod's own address (duplicate address detection)
@@ -64,7 +64,7 @@ bpf.no_neighbour       drop: no connected Pod has the destination address
 bpf.cross_vpc          drop: a wrong entry in the route map points into another VPC
 bpf.unknown_mac        drop: no other Pod of the Subnet has the destination MAC
 bpf.no_tap             drop: sent to a service while juneau is not running
-bpf.blackhole          drop: a route of type blackhole, or one whose target does not exist
+bpf.blackhole          drop: a route of type blackhole, or one without its target or a ready router
 bpf.no_endpoint        drop: no accepted VpcEndpoint, and no Service that the VPC may use, has the address
 bpf.ip_options         drop: IP options, such as source routing, to or from an endpoint or an isolated Pod
 bpf.lost_fragment      drop: a fragment before the first one, to or from an endpoint or an isolated Pod

@@ -8,6 +8,7 @@ from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT, Installation
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.graph.routers import is_only_for_routes
 from juneau.control.api.resources import EndpointSlice, Service, Vpc
 from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
@@ -31,7 +32,7 @@ def problems(
     if refusal:
         yield "NamespaceNotAllowed", refusal
         return
-    if not policy.has_service_routing(vpc.spec):
+    if not policy.has_service_routing(vpc.spec) and not is_only_for_routes(objects, service):
         cause = f"{vpc} has no Service routing, so its Pods can neither resolve nor call this Service"
         yield "ServiceRoutingDisabled", Refusal(cause, policy.routing_advice(vpc.name), (vpc.key,))
     if service.is_outside(installation.service_cidrs):

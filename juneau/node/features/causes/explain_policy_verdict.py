@@ -148,7 +148,7 @@ def _elsewhere(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
     sender = packet.pod
     probe = packet.probe
     of_node = (each for each in packet.predicted.caller_addresses if not is_of_pod(each))
-    source = next(of_node, None) or _snat_address(packet) or sender.ip
+    source = next(of_node, None) or _snat_address(packet) or probe.src
     caller = rule_sets.peer(peer_key_of(packet.subnet.vni, sender.ip)) if source == sender.ip else None
     for receiver, port in receivers_of(packet).pods:
         subnet = view.subnet(receiver.subnet) if view.is_elsewhere(receiver) else None

@@ -163,7 +163,7 @@ def _return_route(view: ClusterView, peer: Subnet, subnet: Subnet, source: IPv4A
 
 
 def _routed_elsewhere(peer: Subnet, source: IPv4Address, to: Subnet | None) -> str:
-    where = f"Subnet {to.name} of Vpc {to.vpc}" if to else "Services"
+    where = f"Subnet {to.name} of Vpc {to.vpc}" if to else "Services, a gateway or a router"
     return f"in Subnet {peer.name} of Vpc {peer.vpc}, the address {source} routes to {where}"
 
 

@@ -43,6 +43,8 @@ class TracedPacket:
         self.predicted = predicted
         self.vpc = vpc
         """The Vpc whose Pod is meant as the target, or "" for whatever has the address."""
+        self.is_forwarded = probe.src != pod.ip
+        """Whether `pod` sends as a router, with another's address."""
         self.subnet = view.subnets[pod.subnet]
         self.is_at_node_ports = int(predicted.cluster_ip or 0) in view.vpc_by_id
         """Whether the BPF maps forward the packet to the node ports of a VPC, so that no route of a

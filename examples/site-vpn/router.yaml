@@ -1,0 +1,101 @@
+# A WireGuard router for the Vpc TENANT. docs/operate/routers.md explains it.
+
+# The router has its own Subnet, so that only it can use the NAT gateway.
+apiVersion: juneau.loutres.me/v1alpha1
+kind: NATGateway
+metadata: {name: TENANT-edge}
+spec: {vpc: TENANT}
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: RouteTable
+metadata: {name: TENANT-edge}
+spec:
+  vpc: TENANT
+  routes:
+  - {dst: 0.0.0.0/0, via: {type: natGateway, natGateway: TENANT-edge}}
+---
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Subnet
+metadata: {name: TENANT-edge}
+spec:
+  vpc: TENANT
+  cidr: 10.80.1.0/24
+  routeTable: TENANT-edge
+  allowedNamespaces:
+    matchLabels: {kubernetes.io/metadata.name: TENANT-edge}
+---
+# Give the tenant no role here: Pods of this namespace may be privileged.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: TENANT-edge
+  labels: {juneau.loutres.me/subnet: TENANT-edge, pod-security.kubernetes.io/enforce: privileged}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: vpn, namespace: TENANT-edge}
+spec:
+  clusterIP: None
+  selector: {app: vpn}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: vpn, namespace: TENANT-edge}
+spec:
+  # Two Pods with one key would take the tunnel from each other.
+  replicas: 1
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {app: vpn}
+  template:
+    metadata:
+      labels: {app: vpn}
+    spec:
+      automountServiceAccountToken: false
+      initContainers:
+      - name: forwarding  # kubelets refuse this sysctl in a securityContext, unless you allow it
+        image: IMAGE
+        command: [sh, -c, "echo 1 >/proc/sys/net/ipv4/ip_forward"]
+        securityContext: {privileged: true}
+      containers:
+      - name: wireguard
+        image: IMAGE
+        securityContext:
+          capabilities: {add: [NET_ADMIN, MKNOD]}
+        command:
+        - sh
+        - -ec
+        - |
+          mkdir -p /dev/net
+          [ -e /dev/net/tun ] || mknod /dev/net/tun c 10 200
+          wireguard-go -f wg0 &
+          trap 'exit 0' TERM
+          until wg show wg0 >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done
+          wg setconf wg0 /etc/wireguard/wg0.conf
+
+          # WireGuard adds 60 bytes to a packet.
+          read mtu </sys/class/net/eth0/mtu
+          ip link set wg0 mtu `expr $mtu - 60` up
+          ip route add 192.168.7.0/24 dev wg0
+
+          # DNS and VpcEndpoints accept only the router's own address.
+          nft -f - <<END
+          flush ruleset
+          table ip site {
+            chain names {
+              type nat hook postrouting priority srcnat
+              ip saddr 192.168.7.0/24 ip daddr 10.80.1.2 th dport 53 masquerade
+              ip saddr 192.168.7.0/24 ip daddr 10.80.255.0/28 masquerade
+            }
+          }
+          END
+          touch /tmp/ready
+          wait
+        readinessProbe:
+          exec: {command: [test, -e, /tmp/ready]}
+          periodSeconds: 2
+        volumeMounts:
+        - {name: config, mountPath: /etc/wireguard}
+      volumes:
+      - name: config
+        secret: {secretName: wireguard}

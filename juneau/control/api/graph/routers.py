@@ -1,0 +1,57 @@
+"""Which Pod is the router behind a Service, for reports. Nodes choose it themselves, by the same rule."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from ipaddress import IPv4Address, IPv4Network
+
+from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.resources import Endpoint, EndpointSlice, Key, RouteTable, Service
+from juneau.model.routers import MAX_ROUTER_ENDPOINTS, preference
+
+
+def is_only_for_routes(objects: Objects, service: Service) -> bool:
+    """Return whether the Service only names a router, and so needs no Service routing."""
+    return not service.spec.ports and bool(objects.referring(RouteTable, service))
+
+
+def has_too_many_endpoints(objects: Objects, service: Service) -> bool:
+    slices = _slices(objects, service)
+    if len(slices) > MAX_ROUTER_ENDPOINTS:
+        return True
+    return sum(len(each.endpoints or ()) for each in slices) > MAX_ROUTER_ENDPOINTS
+
+
+def active_pod(objects: Objects, service: Service) -> Key | None:
+    """Return the Pod that gets the packets of routes which name the Service, or None if they are dropped."""
+    if has_too_many_endpoints(objects, service):
+        return None
+
+    ranked = [
+        (preference(address, is_ready=endpoint.is_ready), name)
+        for endpoint, name, address in _own_pods(objects, service)
+        if endpoint.is_ready or endpoint.is_draining
+    ]
+    if not ranked:
+        return None
+    _, name = min(ranked)
+    return Key("Pod", name, service.namespace)
+
+
+def _own_pods(objects: Objects, service: Service) -> Iterator[tuple[Endpoint, str, IPv4Address]]:
+    """Yield the endpoints that are Pods of the Service's namespace and Vpc, with name and address."""
+    for endpoint in (each for found in _slices(objects, service) for each in found.endpoints or ()):
+        target = endpoint.target_ref
+        if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
+            continue
+        try:
+            address = IPv4Address(endpoint.addresses[0])
+        except (IndexError, ValueError):
+            continue
+        ranges = objects.ranges.overlapping(Key("Vpc", service.vpc), IPv4Network(address))
+        if any(not each.is_pool for each in ranges):
+            yield endpoint, target.name, address
+
+
+def _slices(objects: Objects, service: Service) -> list[EndpointSlice]:
+    return [each for each in objects.referring(EndpointSlice, service) if each.address_type == "IPv4"]
