@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from struct import Struct, pack
 
@@ -45,8 +48,21 @@ def _run(found: PlaneHarness, pod: Pod, frame: bytes, repeat: int, tstamp_ns: in
     return fields[7], out.raw[: fields[3]]
 
 
+@contextmanager
+def silenced(pods: Iterable[Pod]) -> Iterator[None]:
+    """Drop all that these Pods send. Their kernels send ARP probes and retransmissions at any time."""
+    with ExitStack() as restore:
+        for pod in pods:
+            pod.exec("tc", "qdisc", "add", "dev", "eth0", "root", "pfifo", "limit", "0")
+            restore.callback(pod.exec, "tc", "qdisc", "del", "dev", "eth0", "root")
+        yield
+
+
 class Counting:
-    """Tells which counter a frame increases, without those of flows, and of IPv6 from the Pods' kernels."""
+    """Tells which counter a frame increases, without those of flows, and of IPv6 from the nodes' kernels.
+
+    The counters are the node's, so all Pods that can reach it must be `silenced`.
+    """
 
     def __init__(self, found: PlaneHarness) -> None:
         self._world = found
@@ -54,19 +70,14 @@ class Counting:
         self._before = found.plane._bpf_counters()
 
     def of(self, pod: Pod, frame: bytes) -> PlaneCounter:
-        increased = self._send(pod, frame)
-        if len(increased) > 1:
-            # The counters are the node's, and Pods' kernels send ARP probes and retransmissions at any time.
-            # The frame's own counter is the one that increases both times.
-            increased &= self._send(pod, frame)
-        assert len(increased) == 1, increased
-        return increased.pop()
-
-    def _send(self, pod: Pod, frame: bytes) -> set[PlaneCounter]:
-        """Return the counters that have increased since the previous frame."""
         run(self._world, pod, frame)
-        before, self._before = self._before, self._world.plane._bpf_counters()
-        return {n for n in before if self._before[n] != before[n] and n not in self._others}
+        after = self._world.plane._bpf_counters()
+        increases = Counter(after) - Counter(self._before)
+        self._before = after
+
+        counted = [counter for counter in increases.elements() if counter not in self._others]
+        assert len(counted) == 1, f"a frame must be counted once: {counted}"
+        return counted[0]
 
 
 def opening(pod: Pod, dst: str, port: int, proto: int, *, mac: bytes = GATEWAY_MAC) -> bytes:

@@ -20,7 +20,7 @@ from tests import plane_objects as objects
 from tests.packetplane.frames import ethernet, ipv4, udp
 from tests.packetplane.plane_endpoints import PORT, TARGET, ask, echo, flows, hello, running, say
 from tests.packetplane.plane_harness import GATEWAY_MAC
-from tests.packetplane.plane_prog_run import Counting, opening
+from tests.packetplane.plane_prog_run import Counting, opening, silenced
 from tests.packetplane.plane_two_nodes import NAT_SOURCES, ONE, PROVIDER, TWO, cluster
 from tests.waiting import until
 
@@ -87,7 +87,8 @@ class World:
         self.cluster.apply()
 
     def outcome(self, pod, frame):
-        return self.first.do(lambda: Counting(self.first.world).of(pod, frame))
+        with silenced(self.first.world.pods + self.second.world.pods):
+            return self.first.do(lambda: Counting(self.first.world).of(pod, frame))
 
 
 @pytest.fixture(scope="module")
@@ -302,6 +303,14 @@ def test_a_udp_flow_follows_the_service_and_the_range(world, endpoint):
     recreated = IPv4Network("242.0.0.0/20")
     world.put(objects.vpc(ONE, caller_range=recreated))
     assert udp_source(world, frame) in recreated
+
+
+def test_a_silenced_pod_changes_no_counter(world):
+    forged = ethernet(GATEWAY_MAC, world.client.nic.mac, 0x0800, ipv4("10.80.0.99", NEAR, udp(dst_port=PORT)))
+    before = world.first.world.counts()["spoofed_ip"]
+    with silenced([world.client]), pytest.raises(AssertionError, match="No buffer space"):
+        world.client.emit(forged)
+    assert world.first.world.counts()["spoofed_ip"] == before
 
 
 def test_no_pod_can_send_from_a_caller_address(world):

@@ -13,7 +13,7 @@ from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.packet_dry_run import TracePacket
 from tests import plane_objects as objects
 from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
-from tests.packetplane.plane_prog_run import Counting, opening
+from tests.packetplane.plane_prog_run import Counting, opening, silenced
 
 pytestmark = pytest.mark.root
 
@@ -45,7 +45,8 @@ def made() -> Iterator[PlaneHarness]:
                 1000, TENANTS[0], VirtualAddr(IPv4Address("10.2.0.3"), PORT, Protocol.UDP), GATEWAY_MAC
             )
         )
-        yield found
+        with silenced(found.pods):
+            yield found
 
 
 PACKETS = ((PORT, Protocol.TCP), (81, Protocol.UDP), (0, Protocol.ICMP))
