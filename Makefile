@@ -2,6 +2,8 @@
 SHELL := /bin/bash
 PY := .venv/bin/python
 PARALLEL := --dist loadfile --no-loadscope-reorder
+# The tests of the kit and the fuzzer get a run of their own. Not with ARGS, which may name files, or options such as -x and --lf.
+RUN_TESTS := $(PY) -m $(if $(ARGS),pytest,tests.two_runs)
 E2E := tests/e2e
 # How many clusters `make e2e` runs at once: 1 or 2. See tests/e2e/shards.py.
 CLUSTERS := 2
@@ -50,20 +52,20 @@ demo: setup
 ## test    the fast tier of the tests, with real packets where a lab can run; it names what it left out
 test:
 	@scripts/setup fast
-	@$(PY) -m pytest -n auto --maxprocesses 4 $(PARALLEL) --tier fast $(ARGS)
+	@$(RUN_TESTS) -n auto --maxprocesses 4 $(PARALLEL) --tier fast $(ARGS)
 
 ## test-all  both tiers: all tests that need no Kubernetes; options of pytest in ARGS
 test-all: setup-test
-	@$(PY) -m pytest -n 4 $(PARALLEL) $(ARGS)
+	@$(RUN_TESTS) -n 4 $(PARALLEL) $(ARGS)
 
 ## test-slow  what test-all has beyond test
 test-slow: setup-test
-	@$(PY) -m pytest -n 4 $(PARALLEL) --tier slow $(ARGS)
+	@$(RUN_TESTS) -n 4 $(PARALLEL) --tier slow $(ARGS)
 
 ## test-slow-sample  a shorter test-slow for CI: without the longest functions, which tests/nightly.txt lists
 # tests.tiers comes first, because pytest warns of a plugin that another has already imported.
-test-slow-sample:
-	@$(MAKE) --no-print-directory test-slow ARGS="-p tests.tiers -p tests.slow_sample $(ARGS)"
+test-slow-sample: setup-test
+	@$(RUN_TESTS) -n 4 $(PARALLEL) --tier slow -p tests.tiers -p tests.slow_sample $(ARGS)
 
 ## test-newest  the tests that need no root, on the newest Python
 test-newest: setup-test

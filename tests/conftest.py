@@ -58,6 +58,7 @@ TOOLS = (
 MOUNTED_BEFORE = Path("/run/netns").is_mount()
 FIGURE = "figure"
 LONGEST = (
+    "lab/test_handover.py",
     "lab/test_workers.py",
     "lab/test_hostile_pod.py",
     "control/test_controller_crashes.py",

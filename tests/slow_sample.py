@@ -11,14 +11,14 @@ from pathlib import Path
 from tests import tiers
 
 NIGHTLY = tiers.TESTS / "nightly.txt"
-NIGHTLY_SHARE = 0.5
+NIGHTLY_SHARE = 0.6
 """Of the slow tier's time. Unlike a limit in seconds, it gives a similar list on a faster machine."""
 ALWAYS = {
     # What releases have promised
     "promises",
     "lab/test_egress_address.py",
     "lab/test_routed_subnets.py",
-    "lab/test_handover.py::test_an_upgrade_loses_no_query_and_no_connection",
+    "lab/test_handover.py",
     # The isolation of tenants and of untrusted code
     "lab/test_hostile_pod.py",
     "lab/test_service_state.py",
@@ -28,6 +28,8 @@ ALWAYS = {
     # The stack beside the kernel's, and the example of a first change
     "netstack/test_like_kernel.py",
     "lab/test_extending.py",
+    # The tutorial
+    "docs/test_writing_a_service.py",
 }
 """In the sample, however long they take."""
 

@@ -33,6 +33,12 @@ jobs:
     needs: names
     uses: ./.github/workflows/ci.yaml
 
+  test-all:  # ci.yaml leaves out the functions of tests/nightly.txt
+    needs: names
+    uses: ./.github/workflows/make.yaml
+    with:
+      target: test-all
+
   arm64:
     needs: names
     uses: ./.github/workflows/make.yaml
@@ -47,7 +53,7 @@ jobs:
       target: release REPOSITORY=${{ needs.names.outputs.repository }} OTHER_IMAGE=dist/other/juneau-${{ needs.names.outputs.version }}.tar
 
   publish:
-    needs: [names, ci, build]
+    needs: [names, ci, test-all, build]
     runs-on: ubuntu-24.04  # has skopeo, Helm and gh
     permissions:
       contents: write

@@ -145,6 +145,12 @@ def test_the_workflows_name_targets_of_the_makefile():
     assert [target for target in matrix("ci") + matrix("nightly") if not known.fullmatch(target)] == []
 
 
+def test_a_release_is_published_only_after_ci_and_both_whole_tiers():
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yaml").read_text())["jobs"]
+    assert {"ci", "test-all"} <= set(jobs["publish"]["needs"])
+    assert jobs["test-all"]["with"] == {"target": "test-all"}
+
+
 def test_every_supported_python_is_tested_nightly():
     versions = subprocess.check_output([ROOT / "scripts/pythons"], text=True).split()
     assert [each for each in matrix("nightly") if each.startswith("test-python-")] == [

@@ -25,6 +25,11 @@ def test_the_lists_name_tests_that_exist():
     assert [name for name in listed | tiers.NEEDS_LINUX if not exists(name)] == []
 
 
+def test_nothing_that_ci_must_run_is_left_to_the_nightly_run():
+    nightly = tiers.measured(slow_sample.NIGHTLY)
+    assert [function for function in nightly if tiers.names(function) & slow_sample.ALWAYS] == []
+
+
 def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():
     durations = [("a::quick", "call", 0.1), ("a::long", "call", 0.6), *[("a::many", "call", 0.1)] * 200]
     durations.append(("a::quick", "call", 0.7))  # one slow case among quick ones
@@ -33,7 +38,8 @@ def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():
 
 
 @pytest.mark.parametrize("speed", [1, 4])
-def test_the_longest_functions_run_nightly_until_half_of_the_time_is_saved(speed):
+def test_the_longest_functions_run_nightly_until_their_share_of_the_time_is_saved(speed, monkeypatch):
+    monkeypatch.setattr(slow_sample, "NIGHTLY_SHARE", 0.5)
     durations = [
         (20, "call", "promises/test_a.py::long"),
         (18, "setup", "b.py::with_a_slow_fixture"),
