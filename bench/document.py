@@ -47,6 +47,7 @@ SUBJECTS: Final = {
         Line(f"{workload}-paced", _WEB[workload]) for workload in ("fastapi", "asgi", "http")
     ),
     "Web applications under full load, compared with kernel sockets": (
+        Line("fastapi", _WEB["fastapi"]),
         *(Line(f"{workload}-cpu", title) for workload, title in _WEB.items()),
         Line("tls-memory", "idle TLS connection"),
     ),
@@ -105,7 +106,7 @@ _CHARTED: Final = (
 """Workload, title, our peer, and the peers of which the best counts."""
 _TIMES: Final = ("rtt",)
 """The chart's workloads in which lower is better."""
-_HEADLINES: Final = ("up", "down", "connects", "many-100")
+_HEADLINES: Final = ("up", "down", "connects", "many-100", "fastapi")
 """The README's workloads. In each, higher is better."""
 
 
@@ -175,9 +176,10 @@ def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
 
 def _headline(results: dict[str, Any], workload: str) -> dict[str, str]:
     """Return a row of the README, with the same ratios as the reference."""
-    cells = {"": _TCP[workload]}
+    title = (_TCP | _WEB)[workload]
+    cells = {"": title}
     for peer_title, peer in (("kernel sockets", UVLOOP), ("gVisor", GVISOR)):
-        line = Line(workload, _TCP[workload], peer)
+        line = Line(workload, title, peer)
         cells[f"compiled ÷ {peer_title}"] = str(_compare(results, line, COMPILED))
         cells[f"interpreted ÷ {peer_title}"] = str(_compare(results, line, JUNEAU))
     return cells

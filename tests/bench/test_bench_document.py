@@ -75,6 +75,12 @@ def test_the_readme_compares_with_kernel_sockets_and_gvisor():
     assert "| download | 0.60 (one round) | 0.30 (one round) | 3.00 (one round) | 1.50 (one round) |" in text
 
 
+def test_the_readme_has_the_request_rate_of_fastapi_which_gvisor_does_not_run():
+    samples = {"fastapi": {JUNEAU: [70], COMPILED: [90], UVLOOP: [100]}}
+    text = document.documents(stored() | {"samples": samples})[ROOT / "README.md"]
+    assert "| FastAPI | 0.90 (one round) | 0.70 (one round) | – | – |" in text
+
+
 def test_each_ratio_of_the_readme_is_in_the_reference():
     texts = document.documents(stored())
     ratio = re.compile(r"[\d.]+ \([\d.]+–[\d.]+\)")
