@@ -16,12 +16,17 @@ quota:
 cidr: 10.80.0.0/24  # of the Pods. All tenants may have the same. It cannot be changed.
 consume: false  # true: Pods reach the Services that other Vpcs share
 apiServer: false  # true: Pods reach the API server
+endpointPool: ""  # a CIDR for the addresses of the Vpc's VpcEndpoints, such as 10.80.255.0/28
 
 # A NATGateway and a default route to it: see docs/operate/egress.md.
 egress:
   enabled: false
   allowedPrivateCIDRs: []
   # allowedDomains: [example.com]  # without this value, Pods reach all public addresses
+
+# Further routes of the Pods, as in a RouteTable. The namespace of a router may then use the Vpc too.
+routes: []
+# - {dst: 192.168.7.0/24, via: {type: router, router: {namespace: ada-vpn, name: vpn}}}
 
 # A second Subnet for the namespace's new Pods, in which the cluster network reaches them: see docs/operate/operators.md.
 routed:

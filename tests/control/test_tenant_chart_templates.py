@@ -1,5 +1,7 @@
 """What the chart in deploy/tenant renders. tests/e2e/test_with_tenants_chart.py installs it."""
 
+import json
+
 import pytest
 import yaml
 
@@ -28,8 +30,9 @@ def rendered(*options, name="ada"):
 def test_by_default_a_tenant_reaches_only_itself():
     found = rendered()
     assert found.keys() == {"Namespace ada", "ResourceQuota tenant", "Vpc ada", "Subnet ada"}
+    by_name = {"key": "kubernetes.io/metadata.name", "operator": "In", "values": ["ada"]}
     assert found["Vpc ada"]["spec"] == {
-        "allowedNamespaces": {"matchLabels": {"kubernetes.io/metadata.name": "ada"}},
+        "allowedNamespaces": {"matchExpressions": [by_name]},
         "service": {"internal": True},
     }
 
@@ -41,6 +44,18 @@ def test_strict_tenancy_admits_all_values_without_a_warning(name):
     manifests = manifest_reader.parse(yaml.safe_dump_all(found.values()))
     cluster = existing(vpc("default", "{routedCIDRs: [100.80.0.0/16]}"))
     assert admission.check(manifests, Installation(tenancy=Tenancy(strict=True)), cluster) == []
+
+
+def test_a_route_through_a_router_admits_its_namespace():
+    route = {"dst": "192.168.7.0/24", "via": {"type": "router", "router": {"namespace": "vpn", "name": "wg"}}}
+    found = rendered(f"--set-json=routes={json.dumps([route])}", "--set=endpointPool=10.80.255.0/28")
+    assert "NATGateway ada" not in found
+    assert found["Subnet ada"]["spec"]["routeTable"] == "ada-routes"
+    assert found["RouteTable ada-routes"]["spec"]["routes"] == [route]
+
+    spec = found["Vpc ada"]["spec"]
+    assert spec["allowedNamespaces"]["matchExpressions"][0]["values"] == ["ada", "vpn"]
+    assert spec["endpointPool"] == {"cidrs": ["10.80.255.0/28"]}
 
 
 def test_an_empty_list_of_domains_is_kept():

@@ -1,12 +1,24 @@
 {{- $name := .Release.Name -}}
 {{- $egress := .Values.egress -}}
 {{- $routed := .Values.routed -}}
+{{- $routes := .Values.routes | default list -}}
+{{- if $egress.enabled -}}
+{{- $routes = append $routes (dict "dst" "0.0.0.0/0" "via" (dict "type" "natGateway" "natGateway" $name)) -}}
+{{- end -}}
+{{- $namespaces := list $name -}}
+{{- range $routes -}}
+{{- with .via.router }}{{ $namespaces = append $namespaces .namespace }}{{ end -}}
+{{- end -}}
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Vpc
 metadata: {name: {{ quote $name }}}
 spec:
   allowedNamespaces:
-    matchLabels: {kubernetes.io/metadata.name: {{ quote $name }}}
+    matchExpressions:
+    - {key: kubernetes.io/metadata.name, operator: In, values: {{ uniq $namespaces | toJson }}}
+  {{- with .Values.endpointPool }}
+  endpointPool: {cidrs: [{{ . }}]}
+  {{- end }}
   {{- if .Values.apiServer }}
   apiServer: true
   {{- end }}
@@ -25,8 +37,8 @@ metadata: {name: {{ quote $name }}}
 spec:
   vpc: {{ quote $name }}
   cidr: {{ .Values.cidr }}
-  {{- if $egress.enabled }}
-  routeTable: {{ $name }}-egress
+  {{- if $routes }}
+  routeTable: {{ $name }}-routes
   {{- end }}
 {{- if $routed.cidr }}
 ---
@@ -36,8 +48,8 @@ metadata: {name: {{ $name }}-routed}
 spec:
   vpc: {{ quote $name }}
   cidr: {{ $routed.cidr }}
-  {{- if $egress.enabled }}
-  routeTable: {{ $name }}-egress
+  {{- if $routes }}
+  routeTable: {{ $name }}-routes
   {{- end }}
   {{- with $routed.ports }}
   clusterPorts: {{ toJson . }}
@@ -65,13 +77,14 @@ spec:
   {{- if hasKey $egress "allowedDomains" }}
   allowedDomains: {{ toJson $egress.allowedDomains }}
   {{- end }}
+{{- end }}
+{{- if $routes }}
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: RouteTable
-metadata: {name: {{ $name }}-egress}
+metadata: {name: {{ $name }}-routes}
 spec:
   vpc: {{ quote $name }}
   routes:
-  - dst: 0.0.0.0/0
-    via: {type: natGateway, natGateway: {{ quote $name }}}
+  {{- toYaml $routes | nindent 2 }}
 {{- end }}
