@@ -136,6 +136,9 @@ class LocalNode:
         """Return each address, port and protocol at which a service listens in any of the VPCs, once."""
         return list(dict.fromkeys(spec.addr for spec in self._registry.bound()[1]))
 
+    def drain_applications(self) -> None:
+        self._host._drain_applications()
+
     async def close(self) -> None:
         await self._host.close(has_grace=True)
         await self._registry.close()

@@ -281,6 +281,7 @@ class _Worker(standalone.NoMaps):
                 break
             self._add_socket(data, fds)
         if data:
+            self._node.drain_applications()
             await first_of(relay.drain(reload.DRAIN_S), self._next_message())
 
 

@@ -38,6 +38,7 @@ from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.model.name_grants import NameGrants
+from juneau.services import server_options
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import NO_TENANT, Metrics
 from juneau.services.secret_files import missing
@@ -504,11 +505,11 @@ def _no_vpc(service: VirtualService) -> Vpc:
     )
 
 
-def _mixin_takes_app(cls: type[VpcService]) -> bool:
-    """Return whether a base class after ours has its own class keyword `app`."""
+def _mixin_takes(cls: type[VpcService], keyword: str) -> bool:
+    """Return whether a base class after ours has its own class keyword of this name."""
     later_bases = cls.__mro__[cls.__mro__.index(VpcService) + 1 : -1]
     hooks = [base.__init_subclass__ for base in later_bases if "__init_subclass__" in vars(base)]
-    return any("app" in inspect.signature(hook).parameters for hook in hooks)
+    return any(keyword in inspect.signature(hook).parameters for hook in hooks)
 
 
 class VpcService(VirtualService):
@@ -533,6 +534,9 @@ class VpcService(VirtualService):
     `app` is an ASGI, WSGI or aiohttp application, or a function without arguments that returns one. It starts
     once for the worker, and each request carries its VPC's object as `service`. It answers at each TCP port
     that has no handler, by default 8000, or 8080 for aiohttp. It connects only to the node's network.
+
+    The keyword `server_options` has options of uvicorn or aiohttp, such as `{"timeout_keep_alive": 75}`.
+    Those of a subclass are added to its base's. An option that juneau cannot honour is refused.
     """
 
     state_per_vpc = True
@@ -544,9 +548,10 @@ class VpcService(VirtualService):
     """
     _juneau_constructed: Mapping[str, object] = MappingProxyType({})
     _juneau_app: Callable[..., object] | None = None
+    _juneau_server_options: Mapping[str, object] = MappingProxyType({})
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        if "app" in kwargs and not _mixin_takes_app(cls):
+        if "app" in kwargs and not _mixin_takes(cls, "app"):
             app = kwargs.pop("app")
             if not callable(app):
                 raise TypeError(
@@ -554,6 +559,15 @@ class VpcService(VirtualService):
                     " returns one"
                 )
             cls._juneau_app = staticmethod(app)
+        if "server_options" in kwargs and not _mixin_takes(cls, "server_options"):
+            if cls._juneau_app is None:
+                raise TypeError(f"{cls.__name__}: server_options are for a web application (add `app`)")
+            options = kwargs.pop("server_options")
+            # Which server it is shows only at the start, because `app` may be a factory.
+            problem = server_options.problem(options, server_options.OF_ANY_SERVER)
+            if problem:
+                raise TypeError(f"{cls.__name__}: {problem}")
+            cls._juneau_server_options = {**cls._juneau_server_options, **options}
         super().__init_subclass__(**kwargs)
 
         if cls._juneau_app is not None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
@@ -37,6 +37,8 @@ class Metrics:
 
     def __init__(self) -> None:
         self._events: dict[tuple[TenantId, str], Counter[str]] = {}  # keys are Labels or equal tuples
+        self._request_durations: defaultdict[str, Counter[str]] = defaultdict(Counts)
+        """By the name of a service with an application: see `http_metrics`."""
         self.collectors: dict[str, Callable[[], Iterable[Family]]] = {}
         """Functions that return further metrics for Prometheus, by the name of a built-in service.
         Third-party services use `prometheus_client`.

@@ -61,6 +61,8 @@ outside_scopes: Final = ContextVar("readiness outside scopes", default=OF_PROCES
 handlers, such as an import. The test kit sets one for each node, because its nodes share a process.
 """
 _of_scopes: Final[WeakKeyDictionary[Scope, Readiness]] = WeakKeyDictionary()
+_observed: Final[WeakKeyDictionary[Scope, Readiness]] = WeakKeyDictionary()
+"""What juneau itself has noticed. It is kept apart, so that neither side withdraws the other's reason."""
 
 
 def get_readiness() -> Readiness:
@@ -86,7 +88,14 @@ def renew(scope: Scope, what: str) -> None:
     _of_scopes[scope] = Readiness(what)
 
 
+def set_observed(scope: object, reason: str) -> None:
+    """Report that juneau finds the service in `scope` not ready, or with "" that it no longer does."""
+    if isinstance(scope, Scope) and scope in _of_scopes:
+        _observed.setdefault(scope, Readiness(_of_scopes[scope]._what))._set(reason)
+
+
 def reason_of(scope: Scope | None) -> str:
     if scope is None or scope not in _of_scopes:
         return ""
-    return _of_scopes[scope].reason
+    both = _of_scopes[scope], _observed.get(scope)
+    return "; ".join(each.reason for each in both if each and each.reason)

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
+from juneau.services import secret_files
 from juneau.services.hosting.endless_imports import endless_line
 
 _JUNEAU: Final = Path(__file__).parents[1]
@@ -290,4 +291,6 @@ def short(error: BaseException) -> str:
         file = frame.f_code.co_filename
         if not Path(file).is_relative_to(_JUNEAU) and not file.startswith("<frozen "):
             place = f" ({Path(file).name}, line {line})"
+    if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(secret_files.DIRECTORY)):
+        place += "; only a worker has the Secret, so read it in a lifespan, or give `app` a function"
     return f"{type(error).__name__}: {error}{place}"

@@ -4,6 +4,7 @@ a file for each key.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from pathlib import Path
 from typing import Final, NoReturn
@@ -25,6 +26,18 @@ def read(key: str, directory: Path = DIRECTORY) -> bytes:
         return (directory / key).read_bytes()
     except (FileNotFoundError, IsADirectoryError):
         missing(key)
+
+
+def digest(directory: Path) -> bytes | None:
+    """Return a hash of all keys and values, or None if they cannot be read now. It blocks."""
+    found = hashlib.sha256()
+    try:
+        for path in sorted(filter(Path.is_file, directory.iterdir())):
+            with path.open("rb") as file:
+                found.update(bytes(path) + hashlib.file_digest(file, "sha256").digest())
+    except OSError:  # the kubelet may just be replacing them
+        return None
+    return found.digest()
 
 
 def missing(key: str) -> NoReturn:

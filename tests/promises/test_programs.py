@@ -372,6 +372,23 @@ def test_an_application_keeps_its_own_storage_key_and_the_arguments_of_its_acces
     assert request == ["GET", "/", "1.0", 200]
 
 
+def test_an_application_gets_a_token_of_60_kib():
+    request = b"GET / HTTP/1.0\r\nAuthorization: Negotiate " + b"a" * (60 << 10) + b"\r\n\r\n"
+    with ServiceNetwork(not_found) as net:
+        assert net.run(ask("app", request, 8000), on=net.pod("blue")).startswith(b"HTTP/1.1 404")
+
+
+def test_a_wsgi_export_delivers_its_rows_up_to_a_failure():
+    def export(environ, start_response):
+        start_response("200 OK", [])
+        yield from [b"row\n" * 2000] * 3
+        raise KeyError("price")
+
+    with ServiceNetwork(export) as net:
+        answer = net.run(ask("app", b"GET / HTTP/1.0\r\n\r\n", 8000), on=net.pod("blue"))
+    assert answer.count(b"row\n") == 6000
+
+
 async def not_found(scope, receive, send):
     assert scope["type"] == "http"
     await send({"type": "http.response.start", "status": 404})

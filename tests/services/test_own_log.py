@@ -62,6 +62,28 @@ def test_locally_juneau_logs_beside_the_package(tmp_path):
     assert "WARNING juneau.services.readiness: shop in VPC serve is not ready: no prices" in done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "logged"),
+    [("level='WARNING'", "juneau uvicorn.access"), ("", "juneau uvicorn.access httpx")],
+)
+def test_the_first_basic_config_of_a_package_sets_the_level_of_its_libraries(arguments, logged):
+    program = f"""
+import logging
+from juneau.services.hosting import own_log
+logging.basicConfig(level="INFO", format="%(name)s")
+own_log.separate("juneau")
+
+logging.basicConfig({arguments})
+logging.basicConfig(level="DEBUG")  # as a library may
+for name in "juneau", "uvicorn.access", "httpx":
+    logging.getLogger(name).debug("")
+    logging.getLogger(name).info("")
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=200)
+    assert done.stderr.split() == logged.split()
+
+
 OTHER = b"2026-01-01 00:00:00,000 INFO [other] print: a\n"
 
 

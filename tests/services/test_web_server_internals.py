@@ -18,7 +18,7 @@ class App:
         self.calls = asyncio.Queue()
 
     async def __call__(self, scope, receive, send):
-        await self.calls.put((scope, send))
+        await self.calls.put((scope, receive))
         while (await receive())["type"] != "http.disconnect":
             pass
 
@@ -56,12 +56,12 @@ async def served(app, http):
 async def test_uvicorn_shows_its_application_its_state_and_a_client_that_has_left(http):
     async with served(app := App(), http) as (factory, client):
         assert web_servers.app_of(factory) is app, ADAPT
-        scope, send = await app.calls.get()
+        scope, receive = await app.calls.get()
         assert "pod" in scope["state"], ADAPT
-        assert not web_servers.has_client_left(send)
-        assert hasattr(send.__self__, "disconnected"), ADAPT
+        assert not web_servers.has_client_left(receive)
+        assert hasattr(receive.__self__, "disconnected"), ADAPT
         client.close()
-        await until(lambda: web_servers.has_client_left(send))
+        await until(lambda: web_servers.has_client_left(receive))
 
 
 async def test_aiohttp_shows_its_application():

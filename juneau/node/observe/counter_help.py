@@ -286,6 +286,7 @@ tcp.client_gone        handlers that ended because the client reset the connecti
 tcp.handler_outlived   handlers cancelled because they ran long after their connection had ended
 tcp.handler_would_not_stop handlers that went on although they were cancelled
 tcp.idle               connections reset after idle_s seconds without data in either direction
+http.server.5xx        responses of a web application with a status of 500 or more
 udp.responses_too_late responses not sent, because the service was unbound in the meantime
 dns.cache.stale        queries answered with an expired reply, because no upstream server answered
 dns.cache.failures     queries not forwarded, because the same one has just failed
@@ -324,6 +325,7 @@ proxy.not_logged       lines left out of the access log, because there were too 
 bound                  listeners bound so far
 tcp.accepted           connections passed to the service
 tcp.served             handlers that returned normally
+http.server.requests   requests passed to a web application
 udp.requests           datagrams passed to the handler
 udp.responses          responses sent
 caller-lookup.found    answers that name a Pod

@@ -13,11 +13,12 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     udp_ports         the UDP ports that a service chooses
     node_udp_sockets  their sockets in the node's network
     apps              services made of a web application, a factory, or a function that runs a server
-    worker_app, wsgi_pool   the application of a `VpcService`, which runs once for all VPCs
+    worker_app, sites, wsgi_pool   the application of a `VpcService`, which runs once for all VPCs
     vpc_in_log        names the VPC in access lines and errors
     blocking_main     runs `def main(): asyncio.run(…)` as a task
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers
-    wsgi              runs WSGI applications
+    wsgi, wsgi_output   run WSGI applications
+    header_limit      limits the header of a request to an ASGI application
     vpc_threads, anyio_threads   share the worker's threads out among VPCs
     lifespans         when the hooks of an application run that VPCs may share
     server_shutdown, web_servers   adapt uvicorn, hypercorn and aiohttp
@@ -32,6 +33,7 @@ What is patched, and when:
   lookups (`juneau.sockets.patches`), `socketserver.TCPServer.server_bind`, `asyncio.all_tasks` (but not for
   anyio), `sys.argv`, the variable that names the state directory, and juneau's own loggers, which nothing can
   disable then. The test kit patches `socket` itself, and only while a network runs.
+- In a process of one package, before its import: `logging.basicConfig` (`own_log`).
 - For an event loop, when it is made: its methods for sockets, lookups, threads, signals, errors and
   stopping (`loop`). Before the first service starts: its task factory (`task_exits`).
 - Before each `start` and `serve`, for good: the methods by which grpcio and ZeroMQ listen, if these libraries

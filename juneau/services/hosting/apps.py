@@ -22,7 +22,7 @@ from juneau.services.framework import (
     FunctionService,
     VirtualService,
 )
-from juneau.services.hosting import blocking_main, web_servers
+from juneau.services.hosting import blocking_main, header_limit, web_servers
 from juneau.services.hosting.interfaces import HINT, Interface, as_application, takes_any_number
 from juneau.services.hosting.interfaces import interface_of as interface_of
 from juneau.services.hosting.interfaces import required_arguments as required_arguments
@@ -169,7 +169,7 @@ async def serve_app(app: Any, port: int | None) -> None:
         uvicorn.Config, host="0.0.0.0", port=port or interface.port, interface="asgi3", log_config=None
     )
     if interface is Interface.ASGI:
-        await serve_uvicorn(uvicorn.Server(config(app)))
+        await serve_uvicorn(uvicorn.Server(config(app, **header_limit.uvicorn_options())))
         return
     with closing(Wsgi(app)) as wsgi:
         await serve_uvicorn(uvicorn.Server(config(wsgi, http=protocol_class(), **UVICORN_OPTIONS)))

@@ -8,6 +8,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import wraps
+from typing import Any
 
 from juneau.services.hosting import vpc_in_log
 
@@ -27,6 +29,29 @@ def separate(*names: str) -> None:
 
     for handler in logging.root.handlers:
         vpc_in_log.add_to_errors(handler)
+    _let_basic_config_set_level()
+
+
+def _let_basic_config_set_level() -> None:
+    """Make the package's first `logging.basicConfig` set the level. It would do nothing, because the root
+    logger has our handler. That handler stays, because its format tells whose line it is.
+    """
+    real = logging.basicConfig
+    our_handlers = logging.root.handlers.copy()
+    is_first = True
+
+    @wraps(real)
+    def basic_config(**options: Any) -> None:
+        nonlocal is_first
+        real(**options)
+        level = options.get("level")
+        if is_first and level is not None and logging.root.handlers == our_handlers:
+            of_uvicorn = logging.getLogger("uvicorn")
+            of_uvicorn.setLevel(of_uvicorn.getEffectiveLevel())  # its own command keeps the access lines too
+            logging.root.setLevel(level)
+        is_first = False
+
+    logging.basicConfig = basic_config
 
 
 def keep_enabled(*names: str) -> None:

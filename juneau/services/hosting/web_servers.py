@@ -41,12 +41,12 @@ def reset_failed_django_setup() -> None:
     registry._lock.release()
 
 
-def has_client_left(send: object) -> bool:
+def has_client_left(receive: object) -> bool:
     """Return whether the client of a request has disconnected, so that uvicorn would discard data for it.
 
-    `send` is the callable that uvicorn has passed to the ASGI application.
+    `receive` is the callable that uvicorn has passed to the ASGI application.
     """
-    cycle = getattr(send, "__self__", None)
+    cycle = getattr(receive, "__self__", None)
     if cycle is None:
         return False
     return bool(cycle.disconnected or cycle.transport.is_closing())  # the flag misses pipelined requests
@@ -56,6 +56,17 @@ def has_responded(send: object) -> bool:
     """Return whether the application has given its whole response to uvicorn's `send`."""
     cycle = getattr(send, "__self__", None)
     return cycle is not None and bool(cycle.response_complete)
+
+
+def is_idle_in_uvicorn(connection: object) -> bool:
+    """Return whether an HTTP connection has no open request. A WebSocket is never idle."""
+    if not hasattr(connection, "cycle"):
+        return False
+    return connection.cycle is None or bool(connection.cycle.response_complete)
+
+
+def is_idle_in_aiohttp(connection: web.RequestHandler) -> bool:
+    return connection._waiter is not None and not connection._waiter.done()
 
 
 def _is_of_uvicorn(factory: ProtocolFactory) -> bool:
@@ -155,10 +166,14 @@ def has_raised(lifespan: object) -> bool:
     return bool(attributes.get("error_occurred") or attributes.get("error_occured"))  # so spelt up to 0.40
 
 
-def copy_aiohttp_server(server: web.Server, request_factory: Callable[..., web.BaseRequest]) -> web.Server:
-    """Return a server with the same application and options, but with connections of its own."""
+def copy_aiohttp_server(
+    server: web.Server,
+    handler: Callable[..., Awaitable[web.StreamResponse]],
+    request_factory: Callable[..., web.BaseRequest],
+) -> web.Server:
+    """Return a server with the same options, but with connections of its own."""
     return type(server)(
-        server.request_handler,
+        handler,
         request_factory=request_factory,
         handler_cancellation=server.handler_cancellation,
         **server._kwargs,

@@ -30,7 +30,8 @@ import os
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from urllib.parse import unquote_to_bytes
@@ -39,6 +40,7 @@ from wsgiref.types import WSGIApplication
 from juneau.services.framework import CannotRun
 from juneau.services.hosting.vpc_threads import Threads
 from juneau.services.hosting.web_servers import has_client_left
+from juneau.services.hosting.wsgi_output import ClientLeft, Message, Output, Send
 from juneau.services.hosting.wsgi_pool import WsgiPool
 
 if TYPE_CHECKING:
@@ -47,9 +49,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-_Message: TypeAlias = Mapping[str, Any]
-_Receive: TypeAlias = Callable[[], Awaitable[_Message]]
-_Send: TypeAlias = Callable[[_Message], Awaitable[None]]
+_Receive: TypeAlias = Callable[[], Awaitable[Message]]
 _ExcInfo: TypeAlias = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
 
 UVICORN_OPTIONS: Final[Mapping[str, Any]] = {"ws": "none", "lifespan": "off", "proxy_headers": False}
@@ -68,10 +68,6 @@ _OF_THE_SERVER: Final = frozenset(
 """Response headers that are silently dropped if the application sets them: the hop-by-hop headers, and `Date`
 and `Server`, which uvicorn sets.
 """
-
-
-class ClientLeft(ConnectionResetError):
-    """Raised in the application when it reads or writes after the client has disconnected."""
 
 
 class Wsgi:
@@ -93,26 +89,32 @@ class Wsgi:
     def close(self) -> None:
         self._threads.close()
 
-    async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
+    async def __call__(self, scope: Message, receive: _Receive, send: Send) -> None:
         environ = _environ(scope, admits_underscores=self._admits_underscores)
-        response = _Response(scope, send)
+        output = Output(send, partial(has_client_left, receive))
+        response = _Response(scope, output)
         has_body = "CONTENT_LENGTH" in environ or "HTTP_TRANSFER_ENCODING" in environ
         environ["wsgi.input"] = io.BufferedReader(_Body(receive, has_body=has_body))
 
         def call() -> BaseException | None:
             try:
-                if not has_client_left(send):  # it may have left while the request waited for a thread
+                if not has_client_left(receive):  # it may have left while the request waited for a thread
                     response.send_all(self.juneau_wraps(environ, response.start))
             except BaseException as error:  # noqa: BLE001 (a future cannot hold StopIteration)
+                with suppress(Exception):  # the first error is the cause
+                    output.flush()
                 return error
             return None
 
-        error = await self._threads.run(call)
+        if isinstance(self._threads, WsgiPool):
+            error = await self._threads.run(call, response.has_begun)
+        else:
+            error = await self._threads.run(call)
         if error is not None and not isinstance(error, ClientLeft):
             raise error
 
 
-def _environ(scope: _Message, *, admits_underscores: bool) -> dict[str, object]:
+def _environ(scope: Message, *, admits_underscores: bool) -> dict[str, object]:
     """Return the WSGI environment for a request, without `wsgi.input`."""
     target = scope["raw_path"].decode("latin-1")
     query = scope["query_string"].decode("latin-1")
@@ -217,17 +219,18 @@ class _Response:
     The status is sent only with the first chunk of the body, so that an earlier failure gives 500.
     """
 
-    def __init__(self, scope: _Message, send: _Send) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._send = send
+    def __init__(self, scope: Message, output: Output) -> None:
+        self._output = output
         self._is_head = scope["method"] == "HEAD"
-        self._start: _Message | None = None
         self._room: int | None = None
         """The number of further bytes that the body may have; more are cut off. It starts at
         `Content-Length`, or at 0 for HEAD, 204 and 304. It is None if there is no limit.
         """
         self._is_started = False
         self._is_complete = False
+
+    def has_begun(self) -> bool:
+        return self._is_started
 
     def start(
         self, status: str, headers: list[tuple[str, str]], exc_info: _ExcInfo | None = None
@@ -237,7 +240,7 @@ class _Response:
         """
         if exc_info and exc_info[1] is not None and self._is_started:
             raise exc_info[1].with_traceback(exc_info[2])
-        if not exc_info and self._start is not None:
+        if not exc_info and self._output.start is not None:
             raise RuntimeError("start_response was called twice, without exc_info")
         if not _STATUS.fullmatch(status):
             raise ValueError(f"start_response: the status is {status!r}, allowed '200 …' to '599 …'")
@@ -253,17 +256,13 @@ class _Response:
                     continue
             if name.lower() not in _OF_THE_SERVER:
                 kept.append((name.encode(), value.strip(" \t").encode("latin-1")))
-        self._start = {"type": "http.response.start", "status": code, "headers": kept}
+        self._output.start = {"type": "http.response.start", "status": code, "headers": kept}
         self._room = 0 if self._is_head or code in (204, 304) else room
         return self.write
 
     def write(self, data: object) -> None:
-        if isinstance(data, bytearray | memoryview):
-            data = bytes(data)
-        elif isinstance(data, str) and not data:  # as in `return [""]`, which is common with 204
-            data = b""
         if not isinstance(data, bytes):
-            raise TypeError(f"a WSGI application's body has {type(data).__name__}, allowed bytes")
+            data = _as_bytes(data)
         if self._room is not None:
             data = data[: self._room]
             self._room -= len(data)
@@ -282,20 +281,18 @@ class _Response:
                 body.close()
 
     def _pass_on(self, data: bytes, *, is_last: bool) -> None:
-        start = self._start
-        if start is None:
+        if self._output.start is None:
             raise RuntimeError("the WSGI application has not called start_response")
         if self._is_complete:
             return
-        messages = [] if self._is_started else [start]
         self._is_started = True
         self._is_complete = is_last or self._room == 0
-        messages.append({"type": "http.response.body", "body": data, "more_body": not self._is_complete})
+        self._output.write(data, is_last=self._is_complete)
 
-        async def send() -> None:
-            for message in messages:
-                if has_client_left(self._send):
-                    raise ClientLeft("the client has closed its connection")
-                await self._send(message)
 
-        _wait(self._loop, send)
+def _as_bytes(chunk: object) -> bytes:
+    if isinstance(chunk, bytearray | memoryview):
+        return bytes(chunk)
+    if isinstance(chunk, str) and not chunk:  # as in `return [""]`, which is common with 204
+        return b""
+    raise TypeError(f"a WSGI application's body has {type(chunk).__name__}, allowed bytes")

@@ -61,6 +61,7 @@ class Host(Interface):
     _sweeper: Sweeper
     _link_local: Mapping[str, IPv4Address]
     _context: Context | None
+    _on_start_deadline: Callable[[], None]
 
     @property
     def view(self) -> ClusterView: ...
@@ -271,7 +272,7 @@ class HostedService:
         # lasts as long as the worker, because some cannot start twice.
         if self.objects is not None and self.objects.has_shared_part:
             if self.subnets and ALL_VPCS not in self.cycles:
-                self._start_for_worker(partial(SharedMembers, self.objects))
+                self._start_for_worker(partial(SharedMembers, self.objects, self._host._on_start_deadline))
             elif not self.subnets and not self.objects.has_app:
                 self._leave(ALL_VPCS)
 

@@ -6,17 +6,19 @@ import asyncio
 import copy
 import inspect
 import logging
+import math
 import sys
 from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack
 from contextvars import copy_context
 from functools import cached_property
 from typing import Any, Final
+from weakref import WeakSet
 
 from juneau.model.cluster import Vpc
 from juneau.services import members
 from juneau.services.framework import ServiceContext, VpcService
-from juneau.services.hosting import own_tasks, worker_app
+from juneau.services.hosting import own_tasks, sites, worker_app
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import STOP_GRACE_S
 from juneau.services.runtime import life_cycle
@@ -53,6 +55,10 @@ class VpcObjects:
         self.has_app = members.has_app(type(template))
         self.has_shared_part = self.has_app or bool(self.shared_members)
         self.make_site: worker_app.SiteFactory | None = None  # set while the application runs
+        self.sites: WeakSet[sites.Site] = WeakSet()
+        self.is_draining = False
+        self.start_deadline: float | None = None
+        """While the shared members or the application start: the event loop's time of their timeout."""
         self.running: dict[str, VpcService] = {}
         """The object of each VPC that gets `view_changed`, by VPC name."""
         self._assigned_after_init = _assigned_attributes(template)
@@ -83,6 +89,11 @@ class VpcObjects:
             service.vpc = vpc
             self.refresh(service)
         return service
+
+    def drain(self) -> None:
+        self.is_draining = True
+        for site in self.sites:
+            site.drain()
 
     def view_changed(self, vpcs: Collection[Vpc]) -> None:
         """Tell the service's running instance in each of `vpcs` that the cluster's state has changed."""
@@ -125,7 +136,7 @@ class VpcObjects:
         of_requests = []
         uncertain = []
         for task in own_tasks.of_scope(servers):
-            if worker_app.is_of_request(task):
+            if sites.is_of_request(task):
                 if not self._runs_method(task):
                     own_tasks.move(task, self.shared_scope)
                     of_requests.append(task)
@@ -211,8 +222,10 @@ class SharedMembers(ForWorker):
 
     stop_timeout_s = _STOP_S
 
-    def __init__(self, objects: VpcObjects, leftovers: Leftovers) -> None:
+    def __init__(self, objects: VpcObjects, on_deadline: Callable[[], None], leftovers: Leftovers) -> None:
+        """`on_deadline` is called after each change of `objects.start_deadline`."""
         super().__init__(objects.template, leftovers)
+        self._on_deadline = on_deadline
         self._objects = objects
 
     async def run(self, started: Callable[[], None]) -> None:
@@ -226,15 +239,7 @@ class SharedMembers(ForWorker):
             # so that later members can use earlier ones.
             owner = objects.create(None)
             async with AsyncExitStack() as opened:
-                for name, member in objects.shared_members.items():
-                    self.step = f"open {owner.name}.{name}"
-                    with as_start():  # as in a service's `start`, new sockets reach no Pod
-                        vars(owner)[name] = await opened.enter_async_context(member.open(owner))
-
-                if objects.has_app:
-                    self.step = f"start the application of {owner.name}"
-                    with as_start():
-                        objects.make_site = await opened.enter_async_context(worker_app.running(type(owner)))
+                await self._open(owner, opened)
 
                 # Publish the resources, for the instances that the VPCs will get.
                 objects.shared_values = {name: vars(owner)[name] for name in objects.shared_members}
@@ -249,6 +254,24 @@ class SharedMembers(ForWorker):
                     await opened.aclose()
                 except Exception:  # noqa: BLE001 - the worker goes on
                     life_cycle.log.exception("%s", self.step)
+
+    async def _open(self, owner: VpcService, opened: AsyncExitStack) -> None:
+        objects = self._objects
+        objects.start_deadline = self.servers.loop.time() + (self.start_timeout_s or math.inf)
+        self._on_deadline()
+        try:
+            for name, member in objects.shared_members.items():
+                self.step = f"open {owner.name}.{name}"
+                with as_start():  # as in a service's `start`, new sockets reach no Pod
+                    vars(owner)[name] = await opened.enter_async_context(member.open(owner))
+
+            if objects.has_app:
+                self.step = f"start the application of {owner.name}"
+                with as_start():
+                    objects.make_site = await opened.enter_async_context(worker_app.running(type(owner)))
+        finally:
+            objects.start_deadline = None
+            self._on_deadline()
 
     async def release(self, *, has_failed: bool) -> None:
         self._objects.shared_values = {}
@@ -336,7 +359,10 @@ class ObjectInVpc(Program):
         listeners = list(service.listeners())
         if self._objects.make_site is not None:
             site = self._objects.make_site(service)
-            servers.shutdowns.pending[site] = site.drain
+            servers.shutdowns.pending[site] = site.stop
+            self._objects.sites.add(site)
+            if self._objects.is_draining:
+                site.drain()
             listeners = site.listeners(listeners)
 
         # Call `started` once a port is open: a declared one now, or else the first that `serve` opens.

@@ -266,6 +266,8 @@ class ServiceHost:
         self._package_readiness = readiness.outside_scopes.get()
         self.on_settled: Callable[[], None] = lambda: None
         """A callback that is called when `is_starting` or `failed` may have changed."""
+        self._on_start_deadline: Callable[[], None] = lambda: None
+        """It is called when `_start_deadline` may have changed, before the service's code can block."""
 
         # Give each service its access to the cluster's state, to other services and to the node.
         for hosted in self._services.values():
@@ -319,6 +321,17 @@ class ServiceHost:
     def _not_running(self) -> Iterator[NotRunning]:
         for hosted in self._services.values():
             yield from hosted.not_running()
+
+    def _start_deadline(self) -> float | None:
+        """Return the event loop's time until which applications and shared members may start, if some do."""
+        deadlines = (hosted.objects.start_deadline for hosted in self._services.values() if hosted.objects)
+        return max((each for each in deadlines if each is not None), default=None)
+
+    def _drain_applications(self) -> None:
+        """Let the connections of web applications end after their next response, because we will exit."""
+        for hosted in self._services.values():
+            if hosted.objects is not None:
+                hosted.objects.drain()
 
     def _errors_of(self, classes: type[Exception] | tuple[type[Exception], ...]) -> set[str]:
         """Return the current errors of life cycles that an exception of these classes has caused."""

@@ -1,0 +1,119 @@
+"""uvicorn's HTTP/1.1 for ASGI applications, with a limit on the request's header.
+
+httptools keeps a header of any size, so one tenant could fill the worker's memory. h11 has a limit, but
+uvicorn answers 400 above it. With these classes, both answer 431 (RFC 6585, 5).
+
+They use private parts of uvicorn. tests/servers/test_server_options.py fails if those change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from functools import cache
+from importlib.util import find_spec
+from typing import Any, Final
+
+DEFAULT_BYTES: Final = 256 * 1024
+_BYTES_PER_FIELD: Final = 256
+"""The number of fields is limited too, because one of a few bytes takes a hundred in memory."""
+_LINGER_S: Final = 5.0
+_REFUSAL: Final = (
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+)
+
+
+class _TooLarge(Exception):
+    pass
+
+
+def uvicorn_options(parser: str = "auto", max_bytes: int = DEFAULT_BYTES) -> dict[str, Any]:
+    """Return the arguments of `uvicorn.Config` that select this parser, with a limit."""
+    if parser == "h11" or (parser == "auto" and find_spec("httptools") is None):
+        return {"http": _h11_class(), "h11_max_incomplete_event_size": max_bytes}
+    return {"http": _httptools_class(max_bytes)}
+
+
+def _refuse(protocol: Any) -> None:
+    protocol.is_refused = True
+    transport = protocol.transport
+    if transport.is_closing() or (protocol.cycle is not None and not protocol.cycle.response_complete):
+        transport.close()  # the application's response is due, so we cannot send another
+        return
+
+    protocol.logger.warning("A request's header is too large (see max_header_bytes in server_options).")
+    transport.write(_REFUSAL)
+
+    # A full close would reset a client that still sends, before it has read the response.
+    if transport.can_write_eof():
+        transport.write_eof()
+    protocol.timeout_keep_alive_task = protocol.loop.call_later(_LINGER_S, transport.close)
+
+
+@cache
+def _h11_class() -> type[asyncio.Protocol]:
+    from uvicorn.protocols.http.h11_impl import H11Protocol
+
+    class LimitedH11(H11Protocol):
+        is_refused = False
+
+        def data_received(self, data: bytes) -> None:
+            if not self.is_refused:
+                super().data_received(data)
+
+        def send_400_response(self, msg: str) -> None:
+            if getattr(sys.exception(), "error_status_hint", None) == 431:
+                _refuse(self)
+            else:
+                super().send_400_response(msg)
+
+    return LimitedH11
+
+
+@cache
+def _httptools_class(max_bytes: int) -> type[asyncio.Protocol]:
+    from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+    max_fields = max(max_bytes, DEFAULT_BYTES) // _BYTES_PER_FIELD
+
+    class LimitedHttpTools(HttpToolsProtocol):
+        """The methods for each request name their base class, which is faster than `super`."""
+
+        is_refused = False
+        _pending_bytes = 0
+        """The size of the reads since the last that had body or the end of a header. Trailers count too."""
+
+        def data_received(self, data: bytes) -> None:
+            if self.is_refused:
+                return
+            self._pending_bytes += len(data)
+            HttpToolsProtocol.data_received(self, data)
+
+            if self.is_refused or self._pending_bytes > max_bytes or len(self.headers or ()) > max_fields:
+                _refuse(self)
+                if self.headers:
+                    del self.headers[max_fields:]
+
+        def on_headers_complete(self) -> None:
+            # The last read may have a part of the body too, so its size alone proves nothing.
+            is_too_long = self._pending_bytes > max_bytes and self._header_bytes() > max_bytes
+            if is_too_long or len(self.headers) > max_fields:
+                self.is_refused = True
+                raise _TooLarge  # stops the parser
+            self._pending_bytes = 0
+            HttpToolsProtocol.on_headers_complete(self)
+
+        def on_body(self, body: bytes) -> None:
+            self._pending_bytes = 0
+            HttpToolsProtocol.on_body(self, body)
+
+        def send_400_response(self, msg: str) -> None:
+            if not self.is_refused:
+                super().send_400_response(msg)
+
+        def _header_bytes(self) -> int:
+            return len(self.url) + sum(
+                len(name) + len(b": \r\n") + len(value) for name, value in self.headers
+            )
+
+    return LimitedHttpTools
