@@ -50,6 +50,7 @@ services: {}
 #  tally: registry.example/tally:1.0
 # What single ones get: see docs/reference/services.md#the-workers-sandbox. A package has the name that pip shows.
 serviceSecrets: {}  # package: the name of a Secret in juneau-system
+serviceReloadOnSecret: {}  # package: true replaces its workers when that Secret changes
 serviceState: {}  # package: true gives it a directory on each node that lasts, in /var/lib/juneau/state
 serviceWorkers: {}  # package: its workers on each node, 1 to 16; its services must declare state_per_vpc
 serviceEnv: {}  # package: {NAME: value}, its environment variables

@@ -47,6 +47,7 @@ from juneau.cli.third_party_service_flags import (
     ServiceEnv,
     ServiceMemory,
     ServiceMetrics,
+    ServiceReloadOnSecret,
     ServiceSecrets,
     ServiceState,
     ServiceTmp,
@@ -94,7 +95,9 @@ Reload = Annotated[
 ]
 Timeout = Annotated[
     str,
-    typer.Option(help="How long to wait for the next Pod to start or to become ready, such as 30s or 5m."),
+    typer.Option(
+        help="How long to wait for a service's start, or for the next Pod to be ready, such as 30s or 5m."
+    ),
 ]
 Uplink = Annotated[
     bool,
@@ -136,6 +139,7 @@ def up(
     service_env: ServiceEnv = None,
     service_memory: ServiceMemory = None,
     service_tmp: ServiceTmp = None,
+    service_reload_on_secret: ServiceReloadOnSecret = None,
 ) -> None:
     """Start a lab; Ctrl-C takes it down."""
     need_root("lab up")
@@ -152,6 +156,7 @@ def up(
         env=service_env,
         memory=service_memory,
         tmp=service_tmp,
+        reload_on_secret=service_reload_on_secret,
     )
     paths = [*files, *(more or [])]
     workers = replace(worker_settings(settings, allow_read, reload), options=options)
@@ -216,6 +221,7 @@ def run(
     service_env: ServiceEnv = None,
     service_memory: ServiceMemory = None,
     service_tmp: ServiceTmp = None,
+    service_reload_on_secret: ServiceReloadOnSecret = None,
 ) -> None:
     """Start a lab, run CMD on the host, take the lab down.
 
@@ -238,6 +244,7 @@ def run(
         env=service_env,
         memory=service_memory,
         tmp=service_tmp,
+        reload_on_secret=service_reload_on_secret,
     )
     workers = replace(worker_settings(settings, allow_read, reload), options=options)
     lab = _lab(settings, files, namespace, services or (), workers, progress)

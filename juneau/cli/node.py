@@ -23,6 +23,7 @@ from juneau.cli.third_party_service_flags import (
     ServiceEnv,
     ServiceMemory,
     ServiceMetrics,
+    ServiceReloadOnSecret,
     ServiceSecrets,
     ServiceState,
     ServiceTmp,
@@ -152,6 +153,7 @@ def node(
     service_env: ServiceEnv = None,
     service_memory: ServiceMemory = None,
     service_tmp: ServiceTmp = None,
+    service_reload_on_secret: ServiceReloadOnSecret = None,
     startup_taint: Annotated[
         str,
         typer.Option(help="Key of a taint to remove from the Node, besides juneau.loutres.me/not-ready."),
@@ -184,6 +186,7 @@ def node(
         env=service_env,
         memory=service_memory,
         tmp=service_tmp,
+        reload_on_secret=service_reload_on_secret,
     )
     servers_file = None
     if allowed_servers_file:

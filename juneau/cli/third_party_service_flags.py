@@ -24,6 +24,13 @@ ServiceSecrets = Annotated[
         help="Give the files in DIR to this package of services, and to no other. May be repeated.",
     ),
 ]
+ServiceReloadOnSecret = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PACKAGE",
+        help="Replace this package's workers when its --service-secret has changed. May be repeated.",
+    ),
+]
 ServiceWorkers = Annotated[
     list[str] | None,
     typer.Option(
@@ -92,6 +99,7 @@ def service_options(
     env: list[str] | None = None,
     memory: list[str] | None = None,
     tmp: list[str] | None = None,
+    reload_on_secret: list[str] | None = None,
 ) -> ServiceOptions:
     directories = _pairs("--service-secret", secrets, normalized)
     for name, text in directories.items():
@@ -109,6 +117,7 @@ def service_options(
         env=_export_variables(env or []),
         memory=_numbers("--service-memory", memory, _MEMORY_MIB),
         tmp=_numbers("--service-tmp", tmp, _TMP_MIB),
+        reload_on_secret=frozenset(map(normalized, reload_on_secret or ())),
     )
 
 

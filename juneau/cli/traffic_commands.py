@@ -54,19 +54,22 @@ def services(
     """List the services in each Subnet: their addresses, ports and request counts.
 
     CONNS are open TCP connections. REQUESTS count since the daemon started. FAILURES are drops,
-    refusals and errors; `juneau drops` has the reasons. STATE is "bound", or why the service is not bound
-    or not ready.
+    refusals and errors; `juneau drops` has the reasons. HTTP and 5XX are the requests to a web application,
+    and its answers with such a status. STATE is "bound", or why the service is not bound or not ready.
     """
     found = _only(_only(_ask(name, "services"), "service", service), "vpc", vpc)
     found.sort(key=lambda row: (row["service"], row["vpc"], row["subnet"]))
     if output is Format.json:
         emit_json(found)
         return
-    columns = ("service", "vpc", "subnet", "address", "ports", "conns", "requests", "failures", "state")
+    counts = ("conns", "requests", "failures", "http", "5xx")
+    columns = ("service", "vpc", "subnet", "address", "ports", *counts, "state")
     for row in found:
         row |= {
             "ports": ",".join(row["ports"]),
             "conns": row["connections"],
+            "http": row.get("httpRequests", 0),  # a lab of an earlier release may still be up
+            "5xx": row.get("http5xx", 0),
             "state": service_state(row),
         }
     emit_table([*map(str.upper, columns)], [[row[column] for column in columns] for row in found])

@@ -124,6 +124,9 @@ class Lab:
         self._worker_settings = workers
         self._cluster: ControlPlane | None = None
         self._daemon: Daemon | None = None
+        self._unfinished_start = ""
+        """What the node has last said of services for whose start the lab waits, until `_start_deadline`."""
+        self._start_deadline = 0.0
         service_cidr = self._installation.service_cidr
         self._process = (
             NodeProcess(settings, self.state, references, service_cidr, workers, places)
@@ -263,6 +266,8 @@ class Lab:
         return pending + [pod for pod in pods if not pod.is_ready and self.cluster.runtime.is_probed(pod)]
 
     def _give_up(self, waiting: Sequence[res.Pod], when: str) -> None:
+        if self._unfinished_start:
+            raise LabError(f"start the lab: {when}, {self._unfinished_start} (--timeout waits longer)")
         if not waiting:
             raise LabError("start the lab: the node daemon has not synced in time (--timeout waits longer)")
         for pod in waiting:
@@ -277,12 +282,26 @@ class Lab:
     async def _followed(self) -> None:
         await self.cluster.settled()
         if self._process is not None:
-            await self._process.wait_for(self.cluster.store)
-        if self._daemon is not None:
-            await until(partial(self._follows, self._daemon))
+            await self._process.wait_for(self._follows)
+        daemon = self._daemon
+        if daemon is not None:
+            await until(lambda: self._follows(daemon.progress()))
 
-    def _follows(self, daemon: Daemon) -> bool:
-        return follows(daemon.progress(), self.cluster.store)
+    def _follows(self, progress: Mapping[str, Any]) -> bool:
+        """Return whether the node has caught up. Raise TimeoutError if services take too long to start."""
+        if follows(progress, self.cluster.store):
+            self._unfinished_start = ""
+            return True
+
+        starting = progress.get("starting")
+        if starting:
+            now = asyncio.get_running_loop().time()
+            if not self._unfinished_start:
+                self._start_deadline = now + self.settings.start_timeout_s
+            self._unfinished_start = starting
+            if now > self._start_deadline:
+                raise TimeoutError
+        return False
 
     async def close(self) -> None:
         """Tear down. A step that fails is logged and does not stop the next one."""

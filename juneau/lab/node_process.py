@@ -9,7 +9,7 @@ import os
 import sys
 import time
 from asyncio.subprocess import DEVNULL, Process
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Network
@@ -63,12 +63,9 @@ class NodeProcess:
         await self._spawn()
         self._watch = asyncio.create_task(self._restart())
 
-    async def wait_for(self, store: EmbeddedStore) -> None:
-        """Wait until the node daemon has applied all changes in `store`.
-
-        Raise LabError if the daemon has exited, or if the kernel has refused its rules or routes.
-        """
-        while not follows(await self._get("progress"), store):
+    async def wait_for(self, is_done: Callable[[Mapping[str, Any]], bool]) -> None:
+        """Wait until `is_done` accepts the node daemon's progress. Raise LabError if it has exited."""
+        while not is_done(await self._get("progress")):
             process = self._process
             if process is not None and process.returncode is not None:
                 raise LabError(f"the node daemon exited with {process.returncode}: {self._last_line()}")

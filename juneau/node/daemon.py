@@ -218,8 +218,8 @@ class Daemon:
         """Return `NodeReconciler.progress`, which says how far the node has applied the store's changes.
 
         `idle` is true only if map writes, workers, node ports and rules have no pending work either.
-        `problem` has the lasting failures to write rules and routes, or "". Raises the error that
-        stopped the reconciler.
+        `problem` has the lasting failures to write rules and routes, or "". `starting` names the workers
+        whose services are starting, or is "". Raises the error that stopped the reconciler.
         """
         if self._reconciler_task is not None and self._reconciler_task.done():
             self._reconciler_task.result()  # raises the task's error
@@ -227,7 +227,9 @@ class Daemon:
         progress = self._reconciler.progress()
         parts = self.node, self.node.workers, self.node.feature(NodePorts)
         is_idle = progress["idle"] and all(part.is_idle for part in parts) and not self.node.problems
-        return progress | {"idle": is_idle, "problem": "; ".join(self.node.keeper.lasting_problems)}
+        problem = "; ".join(self.node.keeper.lasting_problems)
+        starts = (worker.unfinished_start for worker in self.node.workers.third_party)
+        return progress | {"idle": is_idle, "problem": problem, "starting": "; ".join(filter(None, starts))}
 
     @property
     def is_ready(self) -> bool:

@@ -128,6 +128,13 @@ def test_only_a_granted_package_gets_a_state_directory() -> None:
     assert text.count("--service-state") == text.count("- --service-state=a=/var/lib/juneau/state/a\n") == 1
 
 
+def test_only_a_package_with_a_secret_can_be_reloaded_for_it() -> None:
+    values = "--set=serviceReloadOnSecret.a=true,serviceReloadOnSecret.b=false"
+    assert "the package a has no Secret" in template(values).stderr
+    text = template(values, "--set=serviceSecrets.a=keys").stdout
+    assert re.findall(r"--service-reload-on-secret=(.*)", text) == ["a"]
+
+
 def test_a_package_gets_its_own_limits_and_metrics() -> None:
     values = "serviceMemoryMiB.a=2048,serviceTmpMiB.a=0,serviceMetrics.a=true,serviceMetrics.b=false"
     flags = re.findall(r"- (--service-(?:memory|tmp|metrics).*)", template(f"--set={values}").stdout)

@@ -1,6 +1,5 @@
 """Unchanged servers that learn their callers, as a team would deploy them: nginx, grpcio and PgBouncer."""
 
-
 import yaml
 
 from tests.doc_blocks import ROOT

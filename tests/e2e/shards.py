@@ -24,6 +24,7 @@ CPU_BOUND = (
 HITLESS_ROLLOUTS = (
     "test_a_new_version.py",
     "test_a_new_version_with_tenants.py",
+    "test_application_releases.py",
     "test_restarts.py",
     "test_rollouts.py",
 )

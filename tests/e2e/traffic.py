@@ -118,10 +118,12 @@ def wait_for_daemons(cluster: Client) -> None:
 
 
 @contextmanager
-def running(cluster: Client, name: str, *command: str) -> Iterator[subprocess.Popen[str]]:
+def running(
+    cluster: Client, name: str, *command: str, namespace: str = NAMESPACE
+) -> Iterator[subprocess.Popen[str]]:
     """Run a command in a Pod, and wait until it prints `started`."""
     kubectl = [*cluster.enter, cluster.programs / "kubectl", f"--kubeconfig={cluster.kubeconfig}"]
-    arguments = [*kubectl, "exec", "-i", f"-n={NAMESPACE}", name, "--", *command]
+    arguments = [*kubectl, "exec", "-i", f"-n={namespace}", name, "--", *command]
     with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

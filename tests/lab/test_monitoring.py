@@ -32,7 +32,14 @@ MANIFESTS = (
 )
 MARKUP = "<img src=x>"
 ECHO = f"""
-from juneau.services import VirtualService
+from juneau.services import VirtualService, VpcService
+
+def app(environ, start_response):
+    start_response(environ["PATH_INFO"][1:], [])
+    return []
+
+class Shop(VpcService, app=app):
+    offset = 6
 
 class Echo(VirtualService):
     offset, tcp_ports = 5, (7,)
@@ -63,7 +70,8 @@ Require = Callable[[str], None]
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
     lab = LabCli(tmp_path_factory.mktemp("shared"))
-    lab.up("---\n".join(MANIFESTS), "--service", f"{lab.write(ECHO, 'echo.py')}:Echo")
+    source = lab.write(ECHO, "echo.py")
+    lab.up("---\n".join(MANIFESTS), "--service", f"{source}:Echo", "--service", f"{source}:Shop")
     yield lab
     lab.ok("lab", "down")
     assert lab.leftovers() == []
@@ -83,6 +91,7 @@ def scrapes(shared: LabCli) -> list[str]:
         # Each round forwards another name, because the failure of the first is cached.
         queries = 3 * "dns-version.cluster.local TXT " + f"{number}.example.org AAAA +tcp"
         shared.ok("lab", "exec", "a", "--", "dig", "+nocookie", "+time=20", *queries.split())
+        shared.ok_in_pod("a", "curl", "-s", "10.80.0.6:8000/{200,404,503}")
         wait_until(lambda: followed() > before + len(found))
         found.append(scrape(shared))
     return found
@@ -111,9 +120,11 @@ def promtool(require: Require, *arguments: str, given: str = "") -> None:
 @pytest.mark.usefixtures("scrapes")
 def test_services_are_listed_with_their_load(shared: LabCli, require: Require):
     assert [" ".join(line.split()) for line in shared.ok("services", "dns", "--vpc=blue").splitlines()] == [
-        "SERVICE VPC SUBNET ADDRESS PORTS CONNS REQUESTS FAILURES STATE",
-        "dns blue blue-net 10.80.0.2 53/tcp,53/udp 0 8 2 bound",
+        "SERVICE VPC SUBNET ADDRESS PORTS CONNS REQUESTS FAILURES HTTP 5XX STATE",
+        "dns blue blue-net 10.80.0.2 53/tcp,53/udp 0 8 2 0 0 bound",
     ]
+    # Two connections, each with three requests.
+    assert shared.ok("services", "shop", "--vpc=blue").split()[-5:] == ["2", "0", "6", "2", "bound"]
     with load(shared):
         wait_until(lambda: total(scrape(shared), "service_connections", vpc="green"))
         rows, text = shared.json("services", "echo"), scrape(shared)
@@ -133,6 +144,9 @@ def test_the_metrics_count_the_traffic(scrapes: list[str]):
     assert total(text, "dns_cache_requests_total", subnet="blue-net") == 2
     assert total(text, "failures_total", where="dns", vpc="blue", reason="dns.SERVFAIL") == 2
     assert total(text, "service_subnets", service="echo", state="bound") == 2
+    assert total(text, "service_http_requests_total", vpc="blue", service="shop") == 6
+    assert total(text, "service_http_5xx_total", vpc="blue", service="shop") == 2
+    assert total(text, "service_http_request_duration_seconds_count", service="shop") == 6
     assert total(text, "ready") == 1
     assert total(text, "build_info", version=__version__) == 1
 

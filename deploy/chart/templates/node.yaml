@@ -137,6 +137,14 @@ spec:
         {{- range $package, $_ := $.Values.serviceSecrets }}
         - --service-secret={{ $package }}=/etc/juneau/secrets/{{ $package }}
         {{- end }}
+        {{- range $package, $isOn := $.Values.serviceReloadOnSecret }}
+        {{- if $isOn }}
+        {{- if not (hasKey ($.Values.serviceSecrets | default dict) $package) }}
+        {{- fail (printf "serviceReloadOnSecret: the package %s has no Secret in serviceSecrets" $package) }}
+        {{- end }}
+        - --service-reload-on-secret={{ $package }}
+        {{- end }}
+        {{- end }}
         {{- range $package, $isGranted := $.Values.serviceState }}
         {{- if $isGranted }}
         - --service-state={{ $package }}=/var/lib/juneau/state/{{ $package }}

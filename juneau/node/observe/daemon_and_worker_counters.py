@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from juneau.base.time_slices import paced, run_paced
@@ -25,12 +25,15 @@ class NodeCounters:
     services: Mapping[Labels, Mapping[str, int]]
     workers: Mapping[str, Mapping[str, int]]
     """The counts of the worker processes' lifecycle events, such as restarts, by package name and event."""
+    request_durations: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """By the name of a service with an application: see `http_metrics`."""
 
 
 async def count(node: Node) -> NodeCounters:
     plane: Counter[str] = Counter()
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
+    durations = dict(node.registry.metrics._request_durations)  # a lab may run a package in the daemon
 
     # The counters of the processes of services.
     of_workers = await node.workers.counters()
@@ -39,6 +42,8 @@ async def count(node: Node) -> NodeCounters:
             services[Labels(TenantId(vpc_id, subnet_id), service)].update(events)
         elif source == "plane":
             plane.update(events)
+        elif source == "durations":
+            durations[service] = events
         else:
             stacks[vpc_id].update(events)
 
@@ -60,4 +65,4 @@ async def count(node: Node) -> NodeCounters:
             dropped[name] = number
         else:
             passed[name] = number
-    return NodeCounters(dropped, passed, stacks, services, node.workers.events())
+    return NodeCounters(dropped, passed, stacks, services, node.workers.events(), durations)

@@ -21,6 +21,7 @@ from juneau.node.observe import package_metrics_text, service_and_failure_stats,
 from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.node.workers.package_metrics import escaped
+from juneau.services import http_metrics
 from juneau.services.metrics import Family, Histogram
 from juneau.services.runtime.service_host import NOT_READY
 
@@ -72,6 +73,7 @@ async def _own_text(node: Node, health: Health) -> bytes:
         *_of_worker_limits(node),
         *[family async for family in _of_events(node.view, counted)],
         *[family async for family in _sums(node.view, counted)],
+        *[family async for family in _of_applications(node.view, counted)],
         *[family async for family in _of_services(rows)],
         *await vpc_endpoint_traffic.families(node),
         *(family for collect in node.registry.metrics.collectors.values() for family in collect()),
@@ -154,6 +156,27 @@ async def _sums(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Famil
     for name, values in sums.items():
         yield Family(name, _SUMS[name][0], labels, values)
     yield Family("service_requests_total", "Requests of Pods.", labels, requests)
+
+
+async def _of_applications(view: ClusterView, counted: NodeCounters) -> AsyncIterator[Family]:
+    requests = {}
+    errors = {}
+    async for (tenant, service), events in paced(counted.services.items()):
+        vpc, subnet = service_and_failure_stats.names(view, tenant.subnet_id)
+        if subnet and http_metrics.REQUESTS in events:
+            requests[vpc, subnet, service] = events[http_metrics.REQUESTS]
+            errors[vpc, subnet, service] = events.get(http_metrics.SERVER_ERRORS, 0)
+
+    labels = ("vpc", "subnet", "service")
+    yield Family("service_http_requests_total", "Requests to a web application.", labels, requests)
+    yield Family("service_http_5xx_total", "Its responses with a status of 500 or more.", labels, errors)
+
+    histograms = {
+        (service,): http_metrics.histogram_of(durations)
+        async for service, durations in paced(counted.request_durations.items())
+    }
+    meaning = "Time from a request to the end of its response."
+    yield Family("service_http_request_duration_seconds", meaning, ("service",), histograms)
 
 
 async def _of_services(rows: list[service_and_failure_stats.Row]) -> AsyncIterator[Family]:

@@ -21,6 +21,7 @@ from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, mea
 from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.node.workers.cpu_aware_timeouts import cpu_seconds
+from juneau.services import http_metrics
 from juneau.services.metrics import Labels
 from juneau.services.runtime.service_host import NOT_READY, Status
 
@@ -66,7 +67,7 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
     """Return a row for each service in each Subnet. A row's `error` is why the service is not bound, or "".
 
     If the service says that it is not ready, `notReady` has its reason. If `counted`, the node's counters, is
-    None, each row's `requests` and `failures` are 0.
+    None, each row's counts of requests and failures are 0.
     """
     rows: dict[tuple[str, str], Row] = {}
     opened, of_workers = await asyncio.gather(_open_connections(node), node.workers.status())
@@ -88,6 +89,8 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
                 "connections": opened[service, subnet],
                 "requests": requests(service, events),
                 "failures": sum(n for event, n in events.items() if meaning(event, SERVICE).is_failure),
+                "httpRequests": events.get(http_metrics.REQUESTS, 0),
+                "http5xx": events.get(http_metrics.SERVER_ERRORS, 0),
             }
             rows[service, subnet] = row
 

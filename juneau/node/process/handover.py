@@ -149,6 +149,8 @@ class Handovers:
 
     async def _drain(self) -> None:
         deadline = time.monotonic() + self._drain_s
+        if self._node is not None:
+            self._node.workers.drain()  # first, because the following waits use up the drain time
         if self._has_served and self._lock.may_get_successor:
             wait_s = min(_SUCCESSOR_S, self._drain_s)
             log.info("serving for up to %g s, in case another daemon starts", wait_s)

@@ -98,8 +98,15 @@ class PackageConditions:
         version = f"version {workers[0].version or 'unknown'}"
         problems = _summary(text for each in workers for text in each.problems())
         reasons = _summary(text for each in workers for text in each.reasons_not_ready())
+        of_reloads = _summary(each.reload_problem for each in workers if each.reload_problem)
         if problems:
             state = "False", "Failed", f"{version} has failed: {problems}"
+        elif of_reloads:
+            state = (
+                "False",
+                "ReloadFailed",
+                f"{version} runs, but cannot start with its new Secret: {of_reloads}",
+            )
         elif counts[-1] - counts[0] >= _CRASH_LOOP:
             often = f"at least {_CRASH_LOOP} times in {_WINDOW_S // 60} minutes"
             state = "False", "CrashLoop", f"{version} has crashed {often}"
@@ -137,6 +144,7 @@ def _configured(options: ServiceOptions) -> dict[str, list[str]]:
         "serviceMemoryMiB": options.memory,
         "serviceTmpMiB": options.tmp,
         "serviceMetrics": options.metrics,
+        "serviceReloadOnSecret": options.reload_on_secret,
     }
     found: dict[str, list[str]] = {}
     for value, packages in values.items():

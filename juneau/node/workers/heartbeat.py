@@ -7,6 +7,7 @@ import asyncio
 import faulthandler
 import logging
 import os
+import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,11 +31,16 @@ MAX_BUSY_S: Final = 300.0
 _BEAT = b"b"
 _BUSY = b"t"
 _PAUSED = b"p"
+_STARTING = re.compile(rb"s([0-9]{1,9})\Z")
+"""A heartbeat with the seconds for which a start may block the event loop from now on."""
+_FOREVER_S: Final = 999_999_999
 
 
 class Heartbeat:
     def __init__(self, fd: int) -> None:
         self.fd = fd
+        self.time_to_start_s: Callable[[], float | None] = lambda: None
+        """Returns the time left for a start that may block the event loop, or None if there is none."""
         self._armed_at = 0.0
 
     async def run(self) -> None:
@@ -43,7 +49,12 @@ class Heartbeat:
             await asyncio.sleep(BEAT_S)
 
     def beat(self) -> None:
-        self._write(_BEAT)
+        seconds = self.time_to_start_s()
+        if seconds is None:
+            self._write(_BEAT)
+        else:
+            self._write(b"s%.0f" % min(max(seconds, 0), _FOREVER_S))
+
         now = time.monotonic()
         if now - self._armed_at >= BLOCKED_S:
             self._armed_at = now
@@ -82,6 +93,20 @@ class Heartbeat:
             os.write(self.fd, byte)
 
 
+def _read(fd: int) -> bytes:
+    try:
+        return os.read(fd, 1 << 16)
+    except BlockingIOError:
+        return b""
+
+
+def read_last(fd: int, set_starting: Callable[[bool], None]) -> None:
+    """Read what `watch` has missed of a process that has exited, which may have been early in a start."""
+    beats = _read(fd).replace(_BUSY, b"")
+    if beats:
+        set_starting(_STARTING.search(beats) is not None)
+
+
 async def watch(
     name: str,
     fd: int,
@@ -91,6 +116,7 @@ async def watch(
     *,
     kills_stopped: bool = False,
     on_beat: Callable[[], None] = lambda: None,
+    set_starting: Callable[[bool], None] = lambda is_starting: None,
 ) -> None:
     """Read the heartbeats of process `pid` from the pipe `fd`, and return when the caller must kill it.
 
@@ -98,6 +124,8 @@ async def watch(
     debugger has paused the heartbeats. Time in which the process waits for a CPU or is stopped counts only
     towards a wall-clock limit: three times as long, and at least 30 s. With `kills_stopped`, a process that a
     signal has stopped gets no such extension. The timeout begins anew when the process reports a task switch.
+
+    A heartbeat may ask for more time, for a start. `set_starting` is told whether the last one has.
 
     `count` gets the events `worker.blocked` and `worker.killed`.
     """
@@ -107,9 +135,7 @@ async def watch(
     silence: HeartbeatTimeout | None = None
     while True:
         await asyncio.sleep(BEAT_S)
-        beats = b""
-        with suppress(BlockingIOError):
-            beats = os.read(fd, 1 << 16)
+        beats = _read(fd)
         now = time.monotonic()
         if _BUSY in beats and now - last < MAX_BUSY_S:
             silence = None
@@ -123,6 +149,10 @@ async def watch(
             is_blocked = False
             silence = None
             allowed = float("inf") if beats.endswith(_PAUSED) else kill_after_s
+            starting = _STARTING.search(beats)
+            set_starting(starting is not None)
+            if starting:
+                allowed = max(allowed, int(starting[1]))
             continue
         if silence is None:
             silence = HeartbeatTimeout(pid, allowed)

@@ -58,7 +58,7 @@ Change: TypeAlias = (
 )
 Command: TypeAlias = (
     Change
-    | tuple[Literal["serve", "stop", "freeze", "thaw"]]  # frozen: it writes no map
+    | tuple[Literal["serve", "drain", "stop", "freeze", "thaw"]]  # frozen: it writes no map
     | tuple[Literal["pod"], int, PodIdentity | None]  # ifindex
     | tuple[Literal["gone", "barrier"], int]  # ifindex
     | tuple[Literal["nameservers"], Texts]
@@ -190,6 +190,8 @@ class WorkerConfig(NamedTuple):
     built_in: BuiltInConfig | None = None
     exports_metrics: bool = False
     """Whether the operator lets the package's own metrics appear at the node's `/metrics`."""
+    reloads_on_secret: bool = False
+    """Whether the daemon starts a successor when the package's Secret has changed."""
 
     @property
     def fds(self) -> tuple[int, ...]:

@@ -74,6 +74,8 @@ class ServiceOptions:
     tmp: Mapping[str, int] = field(default_factory=dict)
     """The disk space for the temporary files of each worker of a package, in MiB. With 0, they are in memory.
     """
+    reload_on_secret: frozenset[str] = frozenset()
+    """The packages whose workers are replaced when their Secret changes."""
 
     def shards_of(self, package: ServicePackage) -> list[Shard]:
         count = self.workers.get(normalized(package.name), 1)
@@ -138,6 +140,8 @@ class ServiceOptions:
             for path in filter(None, (*sources, *others)):
                 if path.is_relative_to(directory):
                     yield f"--service-secret {name}: {directory} also has {path} (use a directory of its own)"
+        for name in sorted(self.reload_on_secret - self.secrets.keys()):
+            yield f"--service-reload-on-secret {name}: no such package has a Secret (see --service-secret)"
         for name in self.state:
             problem = self._state_problem(name, packages)
             if problem:
@@ -159,6 +163,7 @@ class ServiceOptions:
             "tmp": self.tmp,
         }
         pairs = [f"--service-{flag}={name}={value}" for flag in flags for name, value in flags[flag].items()]
+        pairs += [f"--service-reload-on-secret={name}" for name in sorted(self.reload_on_secret)]
         return pairs + [f"--service-metrics={name}" for name in sorted(self.metrics)]
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from juneau.services import http_metrics
 from juneau.services.metrics import Family, Histogram
 
 MALFORMED: Final = (ValueError, TypeError, AttributeError, OverflowError)
@@ -19,7 +20,8 @@ NEAR_LIMIT: Final = 0.75
 
 Source: TypeAlias = tuple[str, int, int, str]
 """The origin of a group of counters, as (layer, VPC id, Subnet id, service name). The layer is "plane" for
-packet I/O, "stack" for a TCP/IP stack, or "service". Members that do not apply are 0 or "".
+packet I/O, "stack" for a TCP/IP stack, "service", or "durations" for the histogram of an application. Members
+that do not apply are 0 or "".
 """
 Counters: TypeAlias = Mapping[Source, Counter[str]]
 
@@ -31,6 +33,8 @@ def counters_of(rows: list[Any]) -> Counters:
         counted = Counter({str(event): int(number) % 2**63 for event, number in events.items()})
         found[str(source), int(vpc_id), int(subnet_id), str(service)] = counted
         count += len(counted)
+        if source == "durations":
+            count += http_metrics.SERIES_OF_HISTOGRAM  # also if the worker has sent no bucket
         if count > _MOST_COUNTERS:
             raise ValueError("too many counters")
     return found

@@ -58,6 +58,10 @@ def written(server):
             {"not_ready": {("note", ""): "no disk"}},
             ("False", "NotReady", "version 1.2 runs, but service note is not ready: no disk"),
         ),
+        (
+            {"reload_problem": REFUSED},
+            ("False", "ReloadFailed", f"version 1.2 runs, but cannot start with its new Secret: {REFUSED}"),
+        ),
         ({"failed": (REFUSED,)}, ("False", "Failed", f"version 1.2 has failed: {REFUSED}")),
         (
             {"failed": (REFUSED,), "errors": {("note", name): REFUSED for name in "bac"}},

@@ -129,8 +129,11 @@ async def test_a_stopped_process_can_count_as_blocked(monkeypatch: pytest.Monkey
             process.kill()
 
 
-@pytest.mark.parametrize(("max_busy_s", "killed_after_s"), [(300, 70), (30, 40)])
-async def test_task_switches_delay_the_kill_of_a_busy_worker(monkeypatch, max_busy_s, killed_after_s):
+@pytest.mark.parametrize(
+    ("beats", "max_busy_s", "killed_after_s"),
+    [(b"b", 300, 70), (b"b", 30, 40), (b"s600b", 30, 40), (b"bs1", 30, 40)],
+)
+async def test_task_switches_delay_the_kill_of_a_busy_worker(monkeypatch, beats, max_busy_s, killed_after_s):
     """It sends one heartbeat, goes from task to task for 60 s, and then hangs. The timeout is 10 s."""
     now = 0.0
 
@@ -140,7 +143,7 @@ async def test_task_switches_delay_the_kill_of_a_busy_worker(monkeypatch, max_bu
 
     def read(*_):
         if now == heartbeat.BEAT_S:
-            return heartbeat._BEAT
+            return beats  # a start that has ended, or whose time is almost over, changes nothing
         return heartbeat._BUSY if now <= 60 else b""
 
     monkeypatch.setattr(heartbeat, "MAX_BUSY_S", max_busy_s)

@@ -104,6 +104,11 @@ class ProcessHandle:
         """Whether the process has reported that a source file has changed since it was loaded, as with
         `--reload`.
         """
+        self.secret_digest: bytes | None = None
+        """Of the package's Secret when the process was started, if a change is to replace the process."""
+        self.has_old_secret = False
+        self.may_block_to_start = False
+        """Whether its last heartbeat has asked for the time of a start."""
         self.usage: dict[Resource, Usage] = {}
         """What the process has last reported."""
         self.exhausted: Usage | None = None
@@ -160,6 +165,7 @@ class ProcessHandle:
         await asyncio.wait([self.child.ended], timeout=_EXIT_S)  # for its exit status
         self.child.kill()
         status = await self.child.ended
+        heartbeat.read_last(beat, self._set_starting)
         self.resources.close()
         self.owner.on_exit(self)
         return status
@@ -171,10 +177,20 @@ class ProcessHandle:
         pid = self.child.pid
         on_beat = self.session.on_beat
         await heartbeat.watch(
-            name, beat, pid, limit_s, self._count, kills_stopped=hung_s < inf, on_beat=on_beat
+            name,
+            beat,
+            pid,
+            limit_s,
+            self._count,
+            kills_stopped=hung_s < inf,
+            on_beat=on_beat,
+            set_starting=self._set_starting,
         )
         self.was_killed_as_blocked = True
         self.child.kill()
+
+    def _set_starting(self, is_starting: bool) -> None:
+        self.may_block_to_start = is_starting
 
     async def _watch_memory(self) -> None:
         """Measure a worker's memory from outside. One that is full to the last byte cannot report that."""

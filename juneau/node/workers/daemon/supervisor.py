@@ -252,7 +252,10 @@ class Workers:
         config = WorkerConfig(
             package, sandbox, self._plane.settings, {}, (), settings.reload, shard, link_local
         )
-        return config._replace(exports_metrics=options.exports_metrics(package, packages))
+        return config._replace(
+            exports_metrics=options.exports_metrics(package, packages),
+            reloads_on_secret=sandbox.secret is not None and name in options.reload_on_secret,
+        )
 
     async def _activate(self, is_takeover: bool) -> None:
         """Direct the services' traffic to the workers, once they have the cluster's objects.
@@ -349,6 +352,12 @@ class Workers:
         if self._activation is not None:
             self._activation.cancel()
         await asyncio.gather(*(worker.release() for worker in self._workers))
+
+    def drain(self) -> None:
+        """Let web applications end each connection after its next response, because this daemon will exit."""
+        for worker in self.third_party:
+            if worker.serving is not None:
+                worker.serving.session.write(("drain",))
 
     async def close(self, *, keep_rules: bool = False) -> None:
         """Stop all workers. `keep_rules` leaves the egress rules, which another daemon's workers may need."""

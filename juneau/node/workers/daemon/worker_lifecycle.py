@@ -1,8 +1,8 @@
 """Starts and replaces the processes of one worker, and moves its addresses from each to the next.
 
-A worker's process is replaced after a crash, a changed source file or an upgrade. A new process needs seconds
-to load its services and the view, and its TCP connections cannot move to another one. Clients should notice
-as little of this as possible.
+A worker's process is replaced after a crash, a changed source file or Secret, or an upgrade. A new process
+needs seconds to load its services and the view, and its TCP connections cannot move to another one. Clients
+should notice as little of this as possible.
 
 So each process has a TAP of its own, and several can run at once: `_latest` was started last, and `serving`
 has the addresses. A process is promoted from one to the other when its services have applied the whole view.
@@ -55,6 +55,7 @@ from juneau.packetplane import ReturnPath
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap, kernel_drops
 from juneau.packetplane.plane import PacketPlane
+from juneau.services import secret_files
 from juneau.services.limits import STOP_GRACE_S, TRIAL_S
 from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import BindError, Registry
@@ -71,6 +72,7 @@ _EXHAUSTED: Final = {
 IN_FLIGHT_S: Final = 5.0
 """A replaced process stays for at least this many seconds, to answer the datagrams that it has received."""
 _POLL_S: Final = 0.25
+_SECRET_POLL_S: Final = 2.0
 _OUTAGE_S: Final = 1.0
 """After this many seconds without a serving process, connections to a third-party worker's services are
 refused. It is also the pause between two checks of whether this worker may replace that of a running daemon.
@@ -111,7 +113,7 @@ class Worker:
         self.kill_after_s = kill_after_s
         self.profile = config.profile
         self.counters: Counter[str] = Counter()
-        """The counts of the events `worker.restarts`, `worker.blocked`, `worker.killed`,
+        """The counts of the events `worker.restarts`, `worker.blocked`, `worker.killed`, `worker.new_secret`,
         those of `_EXHAUSTED` and `worker.refused_addresses`, across all processes of this worker.
         """
         self.problem = ""
@@ -138,6 +140,8 @@ class Worker:
         """
         self._on_trial: ProcessHandle | None = None
         """The latest process that has waited to replace the serving one."""
+        self._failed_start = ""
+        """How the previous process has ended, if that was during a start."""
         self._is_supervising = True
         self._may_serve = False
         self._is_lagging = False
@@ -265,7 +269,13 @@ class Worker:
         """
         if self.serving is None:
             raise NoAnswer(self.problem or f"worker {self.name}: its services are being loaded")
-        rows = await self.serving.session.ask(what, *arguments)
+        process = self.serving
+        try:
+            rows = await process.session.ask(what, *arguments)
+        except NoAnswer:
+            if process.may_block_to_start:  # that says more than a blocked event loop
+                raise NoAnswer(self._failed_start or self.why_not_serving) from None
+            raise
 
         # The worker assumes that all its addresses are bound. Only the daemon knows which it has refused.
         refusals = self._refusals() if what == "status" else {}
@@ -283,12 +293,19 @@ class Worker:
         process = self.serving or self._latest
         problem = self.problem
         rows = []
+        is_serving = self.serving is not None
         if self.serving is not None:
             try:
                 rows = await self.ask("status")
                 problem = ""  # a process answers, even if its successor has failed
             except NoAnswer as error:
-                problem = str(error)
+                if process is not None and process.may_block_to_start:
+                    is_serving = False
+                    problem = self._failed_start
+                else:
+                    problem = str(error)
+
+        has_old_secret = self.serving is not None and self.serving.has_old_secret
 
         return WorkerState(
             normalized(package.name),
@@ -297,11 +314,12 @@ class Worker:
             self._assignments.link_local,
             self.shard,
             self.counters["worker.restarts"],
-            self.serving is not None,
+            is_serving,
             problem,
             process.starts.errors_for_all_vpcs() if process else (),
             _column(rows, "error"),
             _column(rows, NOT_READY),
+            self.regression if has_old_secret else "",
         )
 
     def _refusals(self) -> dict[tuple[str, str], str]:
@@ -419,6 +437,14 @@ class Worker:
         names = ", ".join(services) if services else "its services"
         return self.regression or f"worker {self.name} is still starting {names:.200}"
 
+    @property
+    def unfinished_start(self) -> str:
+        """Which services are loaded, but have neither started nor failed, or "" if there are none."""
+        process = self.serving or self._latest
+        if process is None or not (process.may_block_to_start or process.starts.is_starting()):
+            return ""
+        return self._failed_start or self.why_not_serving
+
     async def take_over(self) -> None:
         """Wait until this worker may replace the running daemon's worker, as `verify` decides, and then
         `serve`. Meanwhile, the addresses stay with that daemon's process.
@@ -493,13 +519,24 @@ class Worker:
         self._move_addresses(process)
 
         if predecessor is not None:
-            self._in_background(_drain(predecessor))
+            self._in_background(self._drain(predecessor))
             return
 
         # No process is left to finish the earlier connections, so `wake_clients` resets them.
         if self.counters["worker.restarts"]:
             log.info("worker %s: its services run again", self.name)
         self.wake_clients()
+
+    async def _drain(self, process: ProcessHandle) -> None:
+        """Stop a replaced process once it has no open connection, or after `DRAIN_S` at the latest."""
+        process.session.write(("drain",))
+        with suppress(TimeoutError, NoAnswer):
+            async with asyncio.timeout(DRAIN_S):
+                await asyncio.sleep(IN_FLIGHT_S)
+                while await process.session.ask("oldest"):  # noqa: ASYNC110 - another process has the state
+                    await asyncio.sleep(_POLL_S)
+        await self.read_counters()  # or its last requests would be missing
+        await process.stop()
 
     def _move_addresses(self, process: ProcessHandle) -> None:
         self._assignments.move_to(process.tap_ifindex)
@@ -602,6 +639,30 @@ class Worker:
             running.session.forget_view()
             self._own(running)
         self._in_background(self._keep_running())
+        if self._config.reloads_on_secret:
+            self._in_background(self._watch_secret())
+
+    async def _secret_digest(self) -> bytes | None:
+        directory = self._config.sandbox.secret
+        if directory is None or not self._config.reloads_on_secret:
+            return None
+        return await in_thread(lambda: secret_files.digest(directory))
+
+    async def _watch_secret(self) -> None:
+        """Ask for a successor whenever the latest process was started with another Secret than today's."""
+        digest = None
+        while True:
+            await asyncio.sleep(_SECRET_POLL_S)
+            previous = digest
+            digest = await self._secret_digest()
+            if digest is None or digest != previous:
+                continue  # a certificate and its key may be written one after the other
+            if any(each not in (self.serving, self._latest) for each in self._processes):
+                continue  # one still drains, and frequent changes must not pile up processes
+
+            if self._latest is not None and self._latest.secret_digest != digest:
+                self._latest.has_old_secret = True
+                self._progress.set()
 
     def enable_network(self) -> None:
         """Give new processes a network, and replace one that has none. The egress rules must exist."""
@@ -650,6 +711,19 @@ class Worker:
                 process = None
                 continue
 
+            if process is not None and process.has_old_secret:
+                log.info("worker %s: its Secret has changed: started again", self.name)
+                self.counters["worker.new_secret"] += 1
+                process = None
+                delay_s = 0.0
+                continue
+
+            self._failed_start = ""
+            if process is not None and process.may_block_to_start and status != 0:
+                self._failed_start = f"worker {self.name} {outcome} during its start (see the log)"
+                self.problem = self._failed_start
+                self._progress.set()
+
             has_served = process is not None and process.has_served
             is_exhausted = process is not None and process.exhausted is not None
             process = None
@@ -679,6 +753,9 @@ class Worker:
             self.counters[_EXHAUSTED[process.exhausted.resource]] += 1
             return f"stayed at its limit, with {process.exhausted}"
 
+        if process.was_killed_as_blocked and process.may_block_to_start:
+            return "blocked its event loop beyond start_timeout_s"
+
         is_killed_by_others = status == -signal.SIGKILL and not process.was_killed_as_blocked
         if is_killed_by_others and process.cgroup is not None and process.cgroup.has_oom_killed:
             self.counters[_EXHAUSTED[Resource.MEMORY]] += 1
@@ -691,7 +768,7 @@ class Worker:
 
     async def _until_replaced(self, process: ProcessHandle) -> int | None:
         """Wait until the process needs a successor: it has exited, it has exhausted a resource, its source
-        files have changed under `--reload`, or it lacks the network that a new process would get.
+        files have changed under `--reload`, or it lacks the network or the Secret that a new one would get.
 
         Return its exit status, or None if that is unknown because an earlier daemon started it. For an
         outdated process that still serves, return 0: it keeps running until its successor is ready.
@@ -702,6 +779,7 @@ class Worker:
                 process is not self._latest
                 or process.exhausted is not None
                 or (process.is_outdated and self._config.reload)
+                or process.has_old_secret
                 or self._lacks_network(process)
             )
 
@@ -715,6 +793,7 @@ class Worker:
 
     async def _start_process(self) -> ProcessHandle:
         """Start a process with a TAP device, a uid and a memory-limited cgroup of its own."""
+        secret_digest = await self._secret_digest()  # first, so that no later change is missed
         tap = await self._prepare_tap()
 
         # The egress rules recognise a worker by its uid.
@@ -729,6 +808,7 @@ class Worker:
             await in_thread(lambda: group.create(config.sandbox.memory_bytes))
             process = await self._spawn(config, tap, resources, on_started=group.add)
         process.cgroup = group
+        process.secret_digest = secret_digest
         return process
 
     async def _prepare_tap(self, *preferred: str) -> Tap:
@@ -798,16 +878,6 @@ def _column(rows: list[Any], key: str) -> dict[tuple[str, str], str]:
     """
     with_value = (row for row in rows if isinstance(row, dict) and row.get(key))
     return {(str(row.get("service")), str(row.get("subnet"))): str(row[key]) for row in with_value}
-
-
-async def _drain(process: ProcessHandle) -> None:
-    """Stop a replaced process once it has no open connection, or after `DRAIN_S` at the latest."""
-    with suppress(TimeoutError, NoAnswer):
-        async with asyncio.timeout(DRAIN_S):
-            await asyncio.sleep(IN_FLIGHT_S)
-            while await process.session.ask("oldest"):  # noqa: ASYNC110 - another process has the state
-                await asyncio.sleep(_POLL_S)
-    await process.stop()
 
 
 def _describe_exit(status: int | None) -> str:

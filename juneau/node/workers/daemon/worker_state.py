@@ -46,6 +46,8 @@ class WorkerState(NamedTuple):
     """Why a service does not answer in a Subnet, by service and Subnet."""
     not_ready: Mapping[tuple[str, str], str] = MappingProxyType({})
     """Why a service reports that it is not ready, by service and Subnet ("" if it runs in none yet)."""
+    reload_problem: str = ""
+    """Why the process with the changed Secret cannot replace the serving one, or ""."""
 
     def why_not(self, service: str, vpc_id: int, subnet: str) -> str:
         """Return why a service does not answer in a Subnet. Return "" if no problem is known, or this worker

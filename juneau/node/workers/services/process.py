@@ -193,6 +193,19 @@ class WorkerProcess(ServiceRunner):
         )
         await first_of(monitor.run(), memory.follow_threads())
 
+    def allow_blocking_starts(self, beat: Heartbeat) -> None:
+        """Let a lifespan block, as when it loads a model, while that delays no client of another service."""
+        loop = asyncio.get_running_loop()
+
+        def time_to_start_s() -> float | None:
+            deadline = self.host._start_deadline()
+            if deadline is None or (self._reads_tap and self.registry.bindings()):
+                return None
+            return deadline - loop.time()
+
+        beat.time_to_start_s = time_to_start_s
+        self.host._on_start_deadline = beat.beat
+
     def _count_connections(self) -> int:
         """Count the TCP connections that no service has closed yet."""
         states = (conn.state for _, stack in self.stacks for conn in stack.stack.tcp.connections())
@@ -319,6 +332,7 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
         unscoped_sockets.watch(process.host._on_sent_to_node)
         if config.reload:
             process.watch_sources(sources.changed)
+        process.allow_blocking_starts(beat)
         beat.report_task_switches()
         await process.run(beat, first_of(process.follow(reader), process.monitor_resources(memory)))
         if not writer.is_closing():

@@ -112,6 +112,7 @@ class ServiceRunner:
         self._missed: Counter[int] = Counter()
         """Packets that were left out of the captures and not reported yet, by ifindex."""
         self._changes_applied = 0
+        self._reads_tap = False
         self._names = [service.name for service in services]
         self._answering: set[asyncio.Task[None]] = set()
         self._collector = MetricsCollector(Quota().share(config.shard.of))
@@ -249,6 +250,9 @@ class ServiceRunner:
             # worker's outage its addresses point to the default TAP.
             case ("serve",):
                 self._reader.start(asyncio.get_running_loop())
+                self._reads_tap = True
+            case ("drain",):
+                self.host._drain_applications()
             case "observe", is_wanted:
                 self._observe(self._capture_packet if is_wanted else None)
             case "ask", number, what, arguments:
@@ -354,14 +358,14 @@ class ServiceRunner:
         }
 
     def _counter_rows(self) -> Iterator[tuple[str, int, int, str, dict[str, int]]]:
-        """Yield one row for each group of counters: its source ("plane", "stack" or "service"), VPC id,
-        Subnet id, service name, and the counts by event. Fields that do not apply are 0 or "".
-        """
+        """Yield one row for each group of counters: the members of its `Source`, and the counts by event."""
         yield "plane", 0, 0, "", dict(self._counters)
         for vpc_id, stack in self.stacks:
             yield "stack", vpc_id, 0, "", stack.stack.counters.snapshot()
         for labels, events in self.registry.metrics.snapshot().items():
             yield "service", *labels.tenant, labels.service, events
+        for service, durations in list(self.registry.metrics._request_durations.items()):
+            yield "durations", 0, 0, service, dict(durations)
 
 
 def report_problem(channel: socket.socket, error: Exception) -> int:

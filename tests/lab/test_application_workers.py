@@ -1,0 +1,95 @@
+"""An application in a real worker: a new Secret under load, and a start that blocks."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import kept_connections, three_applications
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.lab.workers_lab import worker
+from tests.scraped_metrics import scrape, total
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+MANIFESTS = TWO_VPCS + pod("blue", "blue")
+
+
+def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
+    for name in ("code", "secret"):
+        (lab.folder / name).mkdir()
+    source = lab.write(Path(three_applications.__file__).read_text(), "code/shop.py")
+    lab.write("old", "secret/key")
+    services = [f"--service={source}:{name}" for name in ("Asgi", "Wsgi", "Aiohttp")]
+    lab.up(
+        MANIFESTS, *services, f"--service-secret=shop={lab.folder}/secret", "--service-reload-on-secret=shop"
+    )
+    first_pid = worker(lab, "shop.py")["pid"]
+
+    load = sys.executable, "-I", kept_connections.__file__, "3"
+    with lab.start("lab", "exec", "blue", "--", *load, stdin=subprocess.PIPE) as client:
+        assert client.stdout.readline() == "started\n", client.stderr.read()
+        lab.write("bad", "secret/key")
+        wait_until(lambda: "the key is invalid (the previous version still serves)" in lab.log())
+        assert worker(lab, "shop.py")["pid"] == first_pid
+
+        lab.write("new", "secret/key")
+        wait_until(lambda: not Path(f"/proc/{first_pid}").exists())
+        outcomes = json.loads(client.communicate(timeout=120)[0])
+
+    assert outcomes.keys() == {"old", "new"}
+    events = worker(lab, "shop.py")["events"]
+    assert (events["worker.new_secret"], events.get("worker.restarts", 0)) == (2, 0)
+
+    # The counts of both processes add up.
+    text = scrape(lab)
+    assert total(text, "service_http_requests_total", vpc="blue") == sum(outcomes.values())
+    assert total(text, "service_http_request_duration_seconds_count") == sum(outcomes.values())
+
+
+BLOCKING = """
+import os, time
+from juneau.services import VpcService
+
+async def app(scope, receive, send):
+    if scope["type"] == "lifespan":
+        await receive()
+        {startup}
+        return await send(dict(type="lifespan.startup.complete"))
+    await send(dict(type="http.response.start", status=200))
+    await send(dict(type="http.response.body", body=b"loaded"))
+
+class Shop(VpcService, app=app, start_timeout_s={timeout_s}):
+    offset = 5
+"""
+
+
+def up(lab, *options, startup, timeout_s=600):
+    source = lab.write(BLOCKING.format(startup=startup, timeout_s=timeout_s), "shop.py")
+    return lab.run("lab", "up", "--detach", "-f", lab.write(MANIFESTS), f"--service={source}:Shop", *options)
+
+
+def test_a_lifespan_may_block_for_longer_than_a_handler(lab):
+    done = up(lab, startup="time.sleep(12)")  # a handler gets 10 s
+    assert done.returncode == 0, done.stderr
+    assert lab.ok_in_pod("blue", "curl", "-s", "10.80.0.5:8000") == "loaded"
+
+
+@pytest.mark.parametrize(
+    ("startup", "cause"),
+    [
+        ("time.sleep(600)", "blocked its event loop beyond start_timeout_s"),
+        ("os._exit(3)", "ended with status 3"),
+    ],
+)
+def test_a_lab_names_what_has_ended_a_worker_in_its_lifespan(lab, startup, cause):
+    assert f"{cause} during its start" in up(lab, startup=startup, timeout_s=1).stderr
+
+
+def test_a_lab_waits_for_a_start_only_as_long_as_it_was_told(lab):
+    done = up(lab, "--timeout=3s", startup="time.sleep(600)")
+    assert done.returncode == 1
+    assert "is still starting shop (--timeout waits longer)" in done.stderr
