@@ -142,7 +142,7 @@ test-compiled-sample:
 	@scripts/setup test compile
 	@scripts/test-compiled $(PY) -n 0 -m "not slow and not soak" tests/netstack tests/packetplane/io tests/lab/test_traffic.py
 
-## test-wheel  the stack's tests against the wheel as users get it: no extras, Python 3.11 and 3.13
+## test-wheel  the stack's tests against the wheel as users get it: no extras, Python 3.11 and 3.13; the tutorials with the newest dependencies
 test-wheel: setup-test
 	@scripts/test-wheel
 
