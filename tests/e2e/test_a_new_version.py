@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv4Network
@@ -36,6 +37,7 @@ PHASE = Phase.EARLIER_RELEASE
 
 _PLATFORM: Final = "10.90.0.0/24"
 _TO_PLATFORM: Final = "10.80.255.9"
+_ROUTED_POD: Final = "100.80.1.20"
 _RECORDS: Final = "/var/lib/juneau/cni"
 
 
@@ -80,6 +82,9 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     wait_until(lambda: "timed out" in traffic.call_back(earlier))
     record = _use_caller_addresses(earlier)
     caller_address = _source_at_platform(earlier)
+    _use_routed_subnet(earlier)
+    ready_since = _ready_since(earlier)
+    assert _routing_tables(earlier) == {77, 78}
     objects, records = list_objects(earlier, "juneau"), _records(earlier)
     assert len({item["kind"] for item in objects}) == 17
     assert all(records.values())
@@ -91,6 +96,9 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
         follow(earlier, "kustomize install")
         wait_for_rollouts(earlier)
         traffic.wait_for_daemons(earlier)
+    assert _ready_since(earlier) == ready_since
+    assert _routing_tables(earlier) == {6976877, 6976878}
+    assert _nodes_reach_routed_pod(earlier)
     assert "timed out" in traffic.call_back(earlier)
     logs = earlier.kubectl("logs", "-n=juneau-system", "-l=app=juneau-node", "--tail=-1").splitlines()
     assert sum("converted" in line and "endpoint_flow_map" in line for line in logs) == len(earlier.nodes)
@@ -108,6 +116,10 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     with _all_programs_replaced(earlier), traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
         _install(earlier, tmp_path / "source", "earlier")
         traffic.wait_for_daemons(earlier)
+        follow(earlier, "after a rollback to 0.8.0", "CHANGELOG.md")
+    assert _ready_since(earlier) == ready_since
+    assert _routing_tables(earlier) == {77, 78}
+    assert _nodes_reach_routed_pod(earlier)
     assert _records(earlier) == records
     assert _source_at_platform(earlier) == caller_address
     assert _caller_record(earlier) == record
@@ -154,6 +166,52 @@ def _use_caller_addresses(cluster: Client) -> str:
     record = wait_until(lambda: _caller_record(cluster))
     assert _source_at_platform(cluster) in IPv4Network(record.removeprefix("red="))
     return record
+
+
+def _use_routed_subnet(cluster: Client) -> None:
+    """Open a Pod of Vpc platform to the cluster network, at its own address and at a ClusterIP."""
+    ranges = {"routedCIDRs": ["100.80.0.0/16"], "endpointPool": {"cidrs": ["10.79.0.0/24"]}}
+    cluster.kubectl("patch", "vpc/default", "--type=merge", f"-p={json.dumps({'spec': ranges})}")
+    cluster.apply(ours("Subnet", "routed", vpc="platform", cidr="100.80.1.0/24", clusterPorts=[8080]))
+    cluster.kubectl("wait", "--for=condition=Routed", "subnet/routed")
+
+    server = pod("routed", cluster.nodes[1].name, traffic.NAMESPACE, subnet="routed", address=_ROUTED_POD)
+    server["metadata"]["labels"] = {"app": "routed"}
+    # It requests no CPU time, so its probes could time out while juneau's Pods start.
+    del server["spec"]["containers"][0]["readinessProbe"]
+    target = {"namespace": traffic.NAMESPACE, "name": "routed"}
+    cluster.apply(
+        server,
+        service("routed", traffic.NAMESPACE, vpc="platform", selector={"app": "routed"}),
+        ours("VpcEndpoint", "routed", vpc="default", service=target, serveClusterIP=True),
+    )
+    cluster.kubectl("wait", "--for=condition=Ready", "vpcendpoint/routed")
+    wait_until(lambda: _nodes_reach_routed_pod(cluster))
+
+
+def _nodes_reach_routed_pod(cluster: Client) -> bool:
+    cluster_ip = cluster.kubectl(
+        "get", "service/routed", f"-n={traffic.NAMESPACE}", "-o=jsonpath={.spec.clusterIP}"
+    )
+    curl = "curl", "-s", "--noproxy", "*", "--max-time", "30"
+    return all(
+        node.run(*curl, f"http://{target}/hostname", check=False).stdout == "routed"
+        for node in cluster.nodes
+        for target in (f"{_ROUTED_POD}:8080", cluster_ip)
+    )
+
+
+def _routing_tables(cluster: Client) -> set[int]:
+    """Return the numbered tables that have a rule or a route on any node."""
+    return set(map(int, re.findall(r"(?:lookup|table) (\d+)", "\n".join(node_state.read(cluster)))))
+
+
+def _ready_since(cluster: Client) -> list[str]:
+    """Return since when a Pod on each node has been ready. The kubelet probes them every second."""
+    since = '-o=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].lastTransitionTime}'
+    times = cluster.kubectl("get", "pod/red", "pod/red-server", f"-n={traffic.NAMESPACE}", since).split()
+    assert len(times) == 2
+    return times
 
 
 def _caller_record(cluster: Client) -> str:

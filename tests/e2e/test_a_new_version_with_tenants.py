@@ -30,13 +30,12 @@ PAGE = "docs/operate/tenants.md"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
 # Neither image has the tests' service packages.
 VALUES = {
-    "tenancy": {"strict": True},
+    "tenancy": {"strict": True, "addressCheck": True},
     "services": {},
     "serviceState": {},
     "serviceSecrets": {},
     "serviceAddresses": {},
 }
-CHECKING = {"tenancy": {"strict": True, "addressCheck": True}}
 
 
 @pytest.fixture
@@ -148,7 +147,7 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     assert before["Pod", "old"]["content"]["affinity"].keys() == {"nodeAffinity"}
 
     with _admitting_all_pods(earlier, say):
-        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **(VALUES | CHECKING))
+        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **VALUES)
         _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
@@ -163,8 +162,8 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     for manifest in (old, new):
         earlier.kubectl("apply", "-f=-", text=json.dumps(manifest))
     before = _tenant_state(earlier)
-    assert before["Pod", "new"]["content"]["initContainers"][0]["name"] == "juneau-address-check"
-    assert "initContainers" not in before["Pod", "old"]["content"]
+    for name in ("old", "new"):
+        assert before["Pod", name]["content"]["initContainers"][0]["name"] == "juneau-address-check"
 
     # Node pools can change to the operator's key one by one.
     earlier.kubectl(
@@ -175,6 +174,7 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     with _admitting_all_pods(earlier, say):
         follow(earlier, "rollback")
         _wait_for_one_release(earlier)
+    follow(earlier, "after a rollback to 0.8.0", "CHANGELOG.md")
 
     assert _tenant_state(earlier) == before
     assert "I am ada" in _call(earlier, "ada", "ada")

@@ -34,7 +34,16 @@ def test_nodes_are_as_before_and_ordinary_pods_notice_nothing(
         juneau.apply(ordinary, pod(f"last{number}", node.name, namespace, subnet="last"))
     juneau.kubectl("wait", "--for=condition=Ready", "pod", "--all", f"-n={namespace}")
     added = "\n".join(node_state.read(juneau) - untouched)
-    kinds = ("juneau0", ": jc", "table 77", "lookup 77", "clsact", "table ip juneau", "nic_map", "juneau-cni")
+    kinds = (
+        "juneau0",
+        ": jc",
+        "table 6976877",
+        "lookup 6976877",
+        "clsact",
+        "table ip juneau",
+        "nic_map",
+        "juneau-cni",
+    )
     assert [kind for kind in kinds if kind not in added] == []
 
     follow(juneau, "remove")

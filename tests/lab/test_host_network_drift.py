@@ -79,8 +79,8 @@ def test_an_ordinary_pod_with_the_same_address_keeps_its_ports(shared: LabCli):
 @pytest.mark.parametrize(
     "damage",
     [
-        "while ip rule delete lookup 77; do :; done",
-        "ip route flush table 77",
+        "while ip rule delete lookup 6976877; do :; done",
+        "ip route flush table 6976877",
         "ip route flush dev juneau0",
         "ip address flush dev juneau0",
         "ip link set juneau0 down",

@@ -265,7 +265,7 @@ def test_a_deleted_endpoint_closes_the_cluster_ip(nodes):
 
 
 def test_without_the_fields_nothing_is_open_and_nothing_is_left(nodes):
-    traces = (RANGE, "lookup 78", "cluster_ips")
+    traces = (RANGE, "lookup 6976878", "cluster_ips")
     assert all(each in kernel_state(nodes, "two") for each in traces)
 
     set_ranges(nodes)
@@ -346,7 +346,7 @@ def test_a_service_gets_sixteen_ports_and_more_only_by_an_endpoint(served):
 
 @pytest.mark.parametrize(
     "damage",
-    ["nft flush ruleset", "ip rule flush table 78", "ip route flush table 78"],
+    ["nft flush ruleset", "ip rule flush table 6976878", "ip route flush table 6976878"],
 )
 def test_removed_rules_open_nothing_and_are_restored(nodes, damage):
     nodes.daemons["two"].send_signal(signal.SIGSTOP)
@@ -390,10 +390,10 @@ def test_a_node_that_is_rolled_back_to_0_7_0_opens_nothing(nodes, tmp_path):
         set_ranges(nodes)
     finally:
         restart(nodes, "one")
-    assert "lookup 78" not in kernel_state(nodes, "one")
+    assert "lookup 6976878" not in kernel_state(nodes, "one")
 
 
 def test_uninstalling_leaves_no_rule(nodes):
     nodes.uninstall("two")  # the last test of this file
     left = kernel_state(nodes, "two")
-    assert [each for each in (RANGE, "lookup 78", "juneau") if each in left] == []
+    assert [each for each in (RANGE, "lookup 6976878", "juneau") if each in left] == []

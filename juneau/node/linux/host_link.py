@@ -104,9 +104,10 @@ _UP: Final = 0x1
 _NOARP: Final = 0x80
 # From linux/rtnetlink.h
 _GET_ROUTES: Final = 26
-_ROUTE: Final = struct.Struct("=BBxxBBxxI")  # family, length of the prefix, table, origin, flags
+_ROUTE: Final = struct.Struct("=BBxxxBxxI")  # family, length of the prefix, origin, flags
 _RTA_DST = 1
 _RTA_OIF = 4
+_RTA_TABLE = 15  # the header's own field has only 8 bits
 _NO_CARRIER: Final = 0x10
 
 
@@ -196,16 +197,17 @@ def has_routes(cidrs: Iterable[IPv4Network]) -> bool:
 def routes(table: int = _MAIN) -> list[KernelRoute]:
     """Return the routes of a table that go through `juneau0`, in the current namespace. Raises OSError."""
     try:
-        through = {_RTA_OIF: struct.pack("=I", socket.if_nametoindex(IFNAME))}
+        index = socket.if_nametoindex(IFNAME)
     except OSError:
         return []
-    request = _ROUTE.pack(socket.AF_INET, 0, table, 0, 0)
-    return list(map(_route, netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_ROUTES, request, through)))
+    request = _ROUTE.pack(socket.AF_INET, 0, 0, 0)
+    filters = {_RTA_OIF: struct.pack("=I", index), _RTA_TABLE: struct.pack("=I", table)}
+    return list(map(_route, netlink_dumps.dump(socket.NETLINK_ROUTE, _GET_ROUTES, request, filters)))
 
 
 @lru_cache(maxsize=1024)
 def _route(entry: netlink_dumps.Message) -> KernelRoute:
-    _, length, _, origin, flags = _ROUTE.unpack(entry.header)
+    _, length, origin, flags = _ROUTE.unpack(entry.header)
     return KernelRoute(
         IPv4Network((entry.attributes().get(_RTA_DST, 0), length)), origin, not flags & _NO_CARRIER
     )

@@ -45,7 +45,9 @@ RULES: Final = nftables.Rules(
 deleted, and once the Pod's route is removed, these packets would take the node's default route.
 """
 
-_TABLE: Final = 77
+_TABLE: Final = 6976877
+_FORMER_TABLE: Final = 77
+"""That of releases up to 0.8.0. kube-router uses it too, so it must never be flushed (decision 0118)."""
 _PRIORITY: Final = 90
 """The priority of our ip rules, which puts them before those of other CNI plugins."""
 _KERNEL: Final = 2
@@ -56,7 +58,6 @@ _FRA_DST = 1
 _FRA_SRC = 2
 _FRA_PRIORITY = 6
 _FRA_TABLE = 15
-_FRA_PROTOCOL = 21
 _FRA_DPORT_RANGE = 24
 
 
@@ -70,15 +71,13 @@ class _Rule(NamedTuple):
     """The first and the last destination port, or None in the rule that lets the replies to probes pass the
     reverse path filter (rp_filter). A node without a default route would otherwise drop them.
     """
-    has_protocol: bool = True
-    """Whether the rule has the protocol `kernel`, so that systemd-networkd does not remove it."""
+    table: int = _TABLE
 
     def fields(self) -> dict[str, Any]:
         """Return the rule as keyword arguments for pyroute2."""
         fields = {
-            "table": _TABLE,
+            "table": self.table,
             "iifname": "lo",  # packets from the node itself
-            "protocol": _KERNEL if self.has_protocol else 0,
         }
         if self.ports is None:
             return fields | {"priority": _PRIORITY + 1, "src": str(HOST_LINK_ADDRESS.ip)}
@@ -98,27 +97,21 @@ def keep(targets: Collection[Target]) -> None:
     pods = {pod for pod, _ in targets}
     rules = _rules_for(targets)
     with _changing() as ipr:
-        routed = _routed()
+        routed = _routed(_TABLE)
         found = _rules()
         _add(ipr, pods - routed, rules.difference(found))
+
+        # Delete only now, so that a probe has a route at each moment of an upgrade.
         for rule in found:
             if rule not in rules:
                 _delete(ipr, rule)
-        # A delete request cannot select a rule without a protocol: the kernel deletes the first rule that is
-        # otherwise equal.
-        for rule in _rules():
-            if rule not in rules:
-                _add(ipr, (), rules & {rule._replace(has_protocol=True)})
-                _delete(ipr, rule)
-        index = socket.if_nametoindex(host_link.IFNAME)
-        for pod in routed - pods:
-            with _ignoring(errno.ESRCH):
-                ipr.route("del", table=_TABLE, dst=f"{pod}/32", oif=index)
+        _delete_routes(ipr, _TABLE, routed - pods)
+        _delete_routes(ipr, _FORMER_TABLE, _routed(_FORMER_TABLE))
 
 
 def are_there(targets: Collection[Target]) -> bool:
     """Return whether the node has all rules and routes for these targets. Raises OSError."""
-    return _rules_for(targets) <= set(_rules()) and {pod for pod, _ in targets} <= _routed()
+    return _rules_for(targets) <= set(_rules()) and {pod for pod, _ in targets} <= _routed(_TABLE)
 
 
 def remove() -> None:
@@ -128,7 +121,7 @@ def remove() -> None:
     """
     with _changing() as ipr:
         for rule in _rules():
-            _delete(ipr, rule._replace(has_protocol=False))
+            _delete(ipr, rule)
 
 
 def _rules_for(targets: Collection[Target]) -> set[_Rule]:
@@ -144,21 +137,22 @@ def _rules() -> list[_Rule]:
 def _rule(entry: netlink_dumps.Message) -> _Rule | None:
     """Parse one of our ip rules. Return None for that of another program, which may use the same table."""
     found = entry.attributes()
-    table, priority, origin = (
-        int.from_bytes(found.get(each, b""), sys.byteorder)
-        for each in (_FRA_TABLE, _FRA_PRIORITY, _FRA_PROTOCOL)
-    )
+    table = int.from_bytes(found.get(_FRA_TABLE, b""), sys.byteorder)
+    if table not in (_TABLE, _FORMER_TABLE):
+        return None
+
+    priority = int.from_bytes(found.get(_FRA_PRIORITY, b""), sys.byteorder)
     first, last = struct.unpack("=HH", found.get(_FRA_DPORT_RANGE, bytes(4)))
-    if (table, priority) == (_TABLE, _PRIORITY) and first in probe_ports.ALL and last in probe_ports.ALL:
+    if priority == _PRIORITY and first in probe_ports.ALL and last in probe_ports.ALL:
         pod = found.get(_FRA_DST)
-        return _Rule(IPv4Address(pod) if pod else None, (first, last), origin == _KERNEL)
-    if (table, priority) == (_TABLE, _PRIORITY + 1) and found.get(_FRA_SRC) == HOST_LINK_ADDRESS.ip.packed:
-        return _Rule(has_protocol=origin == _KERNEL)
+        return _Rule(IPv4Address(pod) if pod else None, (first, last), table)
+    if priority == _PRIORITY + 1 and found.get(_FRA_SRC) == HOST_LINK_ADDRESS.ip.packed:
+        return _Rule(table=table)
     return None
 
 
-def _routed() -> set[IPv4Address]:
-    return {route.cidr.network_address for route in host_link.routes(_TABLE) if route.cidr.prefixlen == 32}
+def _routed(table: int) -> set[IPv4Address]:
+    return {route.cidr.network_address for route in host_link.routes(table) if route.cidr.prefixlen == 32}
 
 
 def _add(ipr: Any, pods: Collection[IPv4Address], rules: Collection[_Rule]) -> None:
@@ -167,12 +161,20 @@ def _add(ipr: Any, pods: Collection[IPv4Address], rules: Collection[_Rule]) -> N
         ipr.route("replace", table=_TABLE, dst=f"{pod}/32", oif=index, prefsrc=str(HOST_LINK_ADDRESS.ip))
     for rule in rules:
         with _ignoring(errno.EEXIST):
-            ipr.rule("add", **rule.fields())
+            ipr.rule("add", protocol=_KERNEL, **rule.fields())
 
 
 def _delete(ipr: Any, rule: _Rule) -> None:
+    # The request names no protocol, because the rules of the first releases have none.
     with _ignoring(errno.ENOENT):
         ipr.rule("del", **rule.fields())
+
+
+def _delete_routes(ipr: Any, table: int, pods: Collection[IPv4Address]) -> None:
+    index = socket.if_nametoindex(host_link.IFNAME)
+    for pod in pods:
+        with _ignoring(errno.ESRCH):
+            ipr.route("del", table=table, dst=f"{pod}/32", oif=index)
 
 
 @contextmanager

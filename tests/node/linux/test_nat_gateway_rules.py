@@ -90,7 +90,7 @@ async def test_the_link_of_a_release_without_gateways_is_taken_over(connected, n
         ("nft flush ruleset", "rules of the nftables table ip juneau"),
         ("ip route delete 0.77.0.0/16", "routes through juneau0"),
         ("ip rule delete to 0.77.0.0/16", "routes through juneau0"),
-        ("ip rule delete lookup 77", "routing rules or routes for probes"),
+        ("ip rule delete lookup 6976877", "routing rules or routes for probes"),
     ],
 )
 async def test_a_resync_reports_what_it_has_restored(connected, network, keeper, damage, what):

@@ -63,7 +63,7 @@ def test_only_the_probe_ports_of_each_pod_are_routed_to_it(node: Path):
 
 def test_all_rules_have_protocol_kernel_for_systemd_networkd(node: Path):
     keep(node, TARGETS)
-    ours = [line for line in ip(node, "rule").splitlines() if "lookup 77" in line]
+    ours = [line for line in ip(node, "rule").splitlines() if "lookup 6976877" in line]
     assert len(ours) == len(TARGETS) + 1
     assert all("proto kernel" in line for line in ours)
 

@@ -1,15 +1,14 @@
 """For which senders the kernel finds a route to the `routedCIDRs`."""
 
-import secrets
-import subprocess
 from ipaddress import IPv4Network
 
 import pytest
 
-from juneau.lab.network import namespaces
 from juneau.node.linux import host_link, routed_cidr_routes
 from juneau.node.linux.netns import run_inside
 from juneau.node.workers.daemon.egress_rules import BUILT_IN_UID
+from tests.node.linux.routing_node import node as node
+from tests.node.linux.routing_node import shell
 
 pytestmark = pytest.mark.root
 
@@ -21,22 +20,6 @@ SENDERS = {
     "node": "uid 1000",
     "built-in services": f"uid {BUILT_IN_UID}",
 }
-
-
-def shell(node, script):
-    return subprocess.check_output(["nsenter", f"--net={node}", "sh", "-ec", script], text=True)
-
-
-@pytest.fixture
-def node():
-    name = f"jtest.{secrets.token_hex(4)}.node"
-    namespaces.create(name)
-    path = namespaces.path(name)
-    shell(path, "ip link add eth0 up type bridge; ip address add 192.0.2.1/24 dev eth0")
-    shell(path, "ip route add default via 192.0.2.254; echo 1 >/proc/sys/net/ipv4/ip_forward")
-    run_inside(path, lambda: host_link.connect("jhtest", None, 1450))
-    yield path
-    namespaces.remove(name)
 
 
 def keep(node, routed, pod_cidrs):
