@@ -187,7 +187,7 @@ class SimulatedCluster(Cluster):
     def items(self, *arguments: str) -> list[Item]:
         if arguments[0] == "events":
             return [{"message": text} for text in self.events]
-        if arguments[0] in api_server_backends._KINDS:
+        if arguments[0] in ("configmaps", *api_server_backends._KINDS):
             return []
         own = [("controller", "controller"), ("webhook", "webhook"), *((node, "node") for node in NODES)]
         pods = [

@@ -129,6 +129,7 @@ async def test_helm_warns_of_a_cidr_that_is_not_the_clusters(helm, tmp_path, val
     folder = chart(tmp_path, {name: (DEPLOY / "chart" / name).read_text() for name in names})
     said = await helm("install", "notes", folder, "--dry-run=server", "--set", values)
     assert ("WARNING: the cluster has ClusterIPs at 10.96.0.1, outside serviceCIDR 10.43" in said) == warns
+    assert "kubectl juneau audit" in said
 
 
 @pytest.mark.parametrize("side", [(), ("--server-side",)], ids=["client", "server"])

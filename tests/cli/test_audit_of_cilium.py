@@ -1,0 +1,73 @@
+"""`kubectl juneau audit` names each setting of Cilium that breaks juneau, with the value to set."""
+
+import pytest
+
+from juneau.cli.kubectl.cluster_client import Forbidden
+from tests.cli.simulated_cluster import world
+
+CNI = "cni.exclusive=false"
+SOCKETS = "socketLB.hostNamespaceOnly=true"
+ROUTING = "bpf.hostLegacyRouting=true"
+NO_KUBE_PROXY = "kube-proxy-replacement=true bpf-lb-sock-hostns-only=true"
+
+
+def config_map(options, namespace="cilium"):
+    made = {"metadata": {"name": "cilium-config", "namespace": namespace}}
+    if options:
+        made["data"] = dict(option.split("=") for option in options.split())
+    return made
+
+
+def audit(list_config_maps, *objects):
+    with world() as cluster:
+        stored_items = cluster.items
+
+        def items(kinds, *options):
+            if kinds == "configmaps":
+                return list_config_maps()
+            if "namespaces" in kinds:
+                return [*stored_items(kinds, *options), *objects]
+            return stored_items(kinds, *options)
+
+        cluster.items = items
+        return cluster.run("audit")
+
+
+@pytest.mark.parametrize(
+    ("options", "values_to_set"),
+    [
+        ("", []),
+        ("cni-exclusive=True", [CNI]),
+        ("cni-exclusive=false enable-bpf-masquerade=true", []),
+        ("bpf-lb-sock=true", [SOCKETS]),
+        ("kube-proxy-replacement=true bpf-lb-sock=false", [SOCKETS]),
+        (NO_KUBE_PROXY, []),
+        (f"{NO_KUBE_PROXY} enable-bpf-masquerade=true", [ROUTING]),
+        (f"{NO_KUBE_PROXY} enable-bpf-masquerade=true enable-host-legacy-routing=true", []),
+        (f"{NO_KUBE_PROXY} enable-ipv4-masquerade=false enable-ipv6=false", [ROUTING]),
+        (f"{NO_KUBE_PROXY} enable-ipv4-masquerade=false enable-ipv6=true", []),
+        ("cni-exclusive=true kube-proxy-replacement=strict enable-bpf-masquerade=1", [CNI, SOCKETS, ROUTING]),
+    ],
+)
+def test_each_conflict_is_a_problem(options, values_to_set):
+    report = audit(lambda: [config_map(options)])
+
+    assert [problem["advice"].split()[1] for problem in report.problems] == values_to_set
+    assert "Cilium's settings in ConfigMap cilium/cilium-config" in report.facts["checked"]
+
+
+def test_without_the_permission_it_says_that_it_has_not_checked():
+    def refuse():
+        raise Forbidden("no permission")
+
+    report = audit(refuse)
+    assert report.facts["not checked"] == ["Cilium's settings, if the cluster has Cilium: no permission"]
+    assert report.problems == []
+
+
+def test_the_config_map_of_a_tenant_is_ignored():
+    labels = {"juneau.loutres.me/subnet": "ada"}
+    tenant = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "ada", "labels": labels}}
+    report = audit(lambda: [config_map("cni-exclusive=true", "ada")], tenant)
+
+    assert "Cilium" not in str((report.facts, report.problems))
