@@ -12,6 +12,7 @@ SAMPLE := a_new_version attacks chart credential_broker gateway_egress network_p
 ON_KIND := attacks cluster first_steps_on_kind gateway_egress local_traffic_policy routed_subnets vpcs
 ON_KIND += beside_kubelet probes services
 ON_KIND += chart uninstall with_tenants without_juneau
+ON_CILIUM := tests/e2e/cilium_suite.py $(patsubst %,tests/e2e/test_%.py,attacks gateway_egress routed_subnets services vpcs with_tenants)
 HELM_TESTS := tests/control/test_chart_templates.py
 KIND_TESTS := $(HELM_TESTS) $(patsubst %,tests/e2e/test_%.py,$(sort $(ON_KIND)))
 KIND_TESTS += tests/e2e/test_pod_lifecycle.py::test_a_new_sandbox_has_the_address_of_the_old_one
@@ -24,7 +25,7 @@ e2e e2e-api e2e-policy e2e-cluster-policy scale: export JUNEAU_KUBERNETES ?= new
 # On kind, only the conformance tests need that build, and KIND_TESTS has none.
 e2e-kind: export JUNEAU_KUBERNETES ?= $(if $(ARGS),newest,packaged)
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-slow-sample test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-slow-sample test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-cilium e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -205,6 +206,12 @@ e2e-cluster-policy: setup-e2e
 e2e-operator: setup-e2e
 	@e2e/cloudnative-pg >/dev/null
 	@$(PY) -m pytest -v -m cluster --timeout 900 tests/e2e/routed_clients_suite.py tests/e2e/cloudnative_pg_suite.py $(ARGS)
+
+## e2e-cilium  the main features beside Cilium, without kube-proxy; Go builds Cilium first: once, about 12 CPU minutes
+e2e-cilium: setup-e2e
+	@scripts/setup cilium
+	@e2e/cilium >/dev/null
+	@JUNEAU_CILIUM=1 $(PY) -m pytest -v -m cluster --timeout 900 $(ON_CILIUM) $(ARGS)
 
 ## e2e-kind  the tests that depend on kind or on versions, with the oldest Kubernetes and Helm; needs Docker or Podman (see e2e/README.md)
 e2e-kind: kind-engine setup-e2e

@@ -34,6 +34,7 @@ jobs:
           - e2e-policy
           - e2e-cluster-policy
           - e2e-operator
+          - e2e-cilium
           - e2e-kind-all
           - foreign
           - fuzz

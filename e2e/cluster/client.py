@@ -65,6 +65,7 @@ class Client:
     nodes: Sequence[Host]
     router: Host
     """The next hop of the nodes' default route. It has no upstream route, and runs the host's binaries."""
+    has_kube_proxy = True
 
     def kubectl(self, *arguments: str, text: str = "", check: bool = True) -> str:
         """Run kubectl with `text` on its standard input, and return its stdout and stderr.

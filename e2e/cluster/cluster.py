@@ -108,6 +108,8 @@ class Cluster(Client):
     def _start_programs(self) -> None:
         """Start everything, as far as possible at the same time, and wait until it is ready."""
         plane = self.plane
+        for node in self.nodes:
+            self._prepare_pod_network(node)
         with ThreadPoolExecutor() as pool:
             prepared = [pool.submit(node.prepare, self._images) for node in self.nodes]
             plane.start()
@@ -117,12 +119,22 @@ class Cluster(Client):
             self.kubectl("apply", "--server-side", "-f", str(_DNS))
             for each in prepared:
                 each.result()
-        proxy = plane.kubeconfig("system:kube-proxy")
         for node in self.nodes:
             kubelet = plane.kubeconfig(f"system:node:{node.name}", organization="system:nodes")
-            node.join(kubelet, proxy, plane.folder / "ca.crt")
+            node.join(kubelet, plane.folder / "ca.crt")
+        self._start_pod_network()
         self.kubectl("wait", "--for=condition=Ready", "node", "--all")
         self.kubectl("rollout", "status", "-n=kube-system", "deployment/coredns")
+
+    def _prepare_pod_network(self, node: Node) -> None:
+        """This runs before containerd starts."""
+        node.configure_bridge()
+
+    def _start_pod_network(self) -> None:
+        """This runs after the kubelets have started."""
+        kubeconfig = self.plane.kubeconfig("system:kube-proxy")
+        for node in self.nodes:
+            node.start_kube_proxy(kubeconfig)
 
     def _write_commands(self) -> None:
         """Write kubectl, and a command for each node, for use in a shell."""

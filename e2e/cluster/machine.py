@@ -40,17 +40,23 @@ class Machine(Host):
         super().__init__(name, [*joined, "nsenter", f"--target={first}", "--all", "env", "--chdir=/", _PATH])
         self._programs: dict[str, subprocess.Popen[bytes]] = {}
 
-    def start(self, program: str, *arguments: str) -> None:
+    def start(self, program: str, *arguments: str, variables: Iterable[str] = ()) -> None:
         """Start a program that runs until `stop`. It writes into a log with its name.
 
-        If it was started before, that process must have ended.
+        Each of `variables` is NAME=VALUE. If it was started before, that process must have ended.
         """
         if program in self._programs:
             self._programs[program].wait(timeout=60)
         with (self.folder / f"{program}.log").open("ab") as log:
             self._programs[program] = subprocess.Popen(
-                [*self.enter, program, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*self.enter, *variables, program, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
             )
+
+    def is_running(self, program: str) -> bool:
+        return self._programs[program].poll() is None
 
     def end(self) -> None:
         """End everything that runs on the machine."""

@@ -34,10 +34,12 @@ done <<END
 $(grep ' /sys/fs/cgroup' /proc/mounts)
 END
 
-# kubelet sets these for the whole kernel, not only for its machine. It gets copies.
+# kubelet and Cilium set these for the whole kernel, not only for their machine. They get copies.
 shared="kernel/keys/root_maxbytes kernel/keys/root_maxkeys kernel/panic kernel/panic_on_oops vm/overcommit_memory
-  vm/panic_on_oom"
+  vm/panic_on_oom kernel/unprivileged_bpf_disabled kernel/timer_migration net/core/bpf_jit_enable
+  net/core/fb_tunnels_only_for_init_net"
 for file in $shared; do
+  [ -e "proc/sys/$file" ] || continue
   mkdir -p "run/sysctl/${file%/*}"
   cat "proc/sys/$file" >"run/sysctl/$file"
   mount --bind "run/sysctl/$file" "proc/sys/$file"

@@ -24,10 +24,12 @@ class Node(Machine):
         self.number = number
         self.address = network.address(number)
 
+    def configure_bridge(self) -> None:
+        self.write("/etc/cni/net.d/10-bridge.conflist", _cni(self.number))
+
     def prepare(self, images: Iterable[Path]) -> None:
         """Start containerd with these images, which are archives."""
         shutil.copy(_CONTAINERD_CONFIG, self.root / "etc")
-        self.write("/etc/cni/net.d/10-bridge.conflist", _cni(self.number))
         self.write("/etc/hosts", f"127.0.0.1 localhost\n{self.address} {self.name}\n")
         self.write("/etc/resolv.conf", "")  # no upstream DNS servers
         # Images have thousands of files. On a tmpfs, unpacking and removing them is fast.
@@ -42,18 +44,22 @@ class Node(Machine):
         for image in images:
             self.load(image)
 
-    def join(self, kubelet: Path, proxy: Path, authority: Path) -> None:
-        """Start kubelet and kube-proxy. `kubelet`, `proxy`: their kubeconfigs."""
-        for source in (kubelet, proxy, authority):
+    def join(self, kubelet: Path, authority: Path) -> None:
+        """Start kubelet with the kubeconfig `kubelet`."""
+        for source in (kubelet, authority):
             self.write(f"/etc/kubernetes/{source.name}", source.read_text())
         self.write("/etc/kubernetes/kubelet.json", _kubelet(f"/etc/kubernetes/{authority.name}"))
-        self.write("/etc/kubernetes/proxy.json", _proxy(f"/etc/kubernetes/{proxy.name}"))
         self.start(
             "kubelet",
             "--config=/etc/kubernetes/kubelet.json",
             f"--kubeconfig=/etc/kubernetes/{kubelet.name}",
             f"--node-ip={self.address}",
         )
+
+    def start_kube_proxy(self, kubeconfig: Path) -> None:
+        path = f"/etc/kubernetes/{kubeconfig.name}"
+        self.write(path, kubeconfig.read_text())
+        self.write("/etc/kubernetes/proxy.json", _proxy(path))
         self.start("kube-proxy", "--config=/etc/kubernetes/proxy.json")
 
     def write(self, path: str, content: str | dict[str, Any]) -> None:

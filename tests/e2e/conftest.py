@@ -14,9 +14,11 @@ from typing import Final
 
 import pytest
 
+from e2e.cluster.cilium import CiliumCluster
 from e2e.cluster.client import LOGS, Client, made_by
 from e2e.cluster.cluster import Cluster
 from e2e.kind.cluster import KindCluster
+from tests.doc_blocks import block
 from tests.e2e import (
     earlier_release,
     greeting_service,
@@ -68,10 +70,18 @@ def pytest_exception_interact(
             fixtures["cluster"].keep_logs(_LOGS / "first-failure")
 
 
+def _chosen_cluster() -> Cluster | KindCluster:
+    if os.environ.get("JUNEAU_KIND") == "1":
+        return KindCluster()
+    if os.environ.get("JUNEAU_CILIUM") == "1":
+        return CiliumCluster(block("docs/operate/install.md", "values of Cilium", "yaml"))
+    return Cluster()
+
+
 @pytest.fixture(scope="session")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | KindCluster]:
     began = time.monotonic()
-    with KindCluster() if os.environ.get("JUNEAU_KIND") == "1" else Cluster() as running:
+    with _chosen_cluster() as running:
         _say(request, f"cluster up in {time.monotonic() - began:.0f} s")
         yield running
         if request.session.testsfailed:

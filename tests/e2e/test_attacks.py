@@ -7,6 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import pytest
+from scapy.layers.inet import IP, UDP
+from scapy.layers.l2 import Ether
+from scapy.layers.vxlan import VXLAN
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import pod, service
@@ -22,6 +25,7 @@ from tests.e2e.tenants import (
     wait_reached,
     wait_ready,
 )
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS
@@ -35,6 +39,18 @@ link.bind(("eth0", 0))
 link.send(bytes.fromhex(sys.argv[1]).ljust(60, bytes(1)))
 """
 _VXLAN_PORT: Final = 14789
+_SEND_TO_OVERLAY: Final = f"""
+import socket, sys
+socket.socket(type=socket.SOCK_DGRAM).sendto(bytes.fromhex(sys.argv[2]), (sys.argv[1], {_VXLAN_PORT}))
+"""
+_PRINT_DATAGRAMS: Final = """
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 7000))
+print("listening")
+while True:
+    print(server.recv(100).decode())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -131,3 +147,30 @@ def test_no_packet_enters_the_overlay_from_inside(attacker: Client) -> None:
     reasons = {"no_route", "vlan", "ipv6", "not_ip"}
     assert {f"bpf.{reason}" for reason in reasons} <= _refused(attacker, before)
     assert call(attacker, _ATTACKER, address(2)) == "blue2"
+
+
+def test_the_overlay_is_closed_to_an_ordinary_pod(attacker: Client) -> None:
+    """The cluster's CNI plugin may SNAT the Pod's packet to the address of its node, which others trust."""
+    first, second = attacker.nodes[:2]
+    listener = pod("listener", first.name, NAMESPACE, subnet=BLUE, address="10.80.0.78")
+    [container] = listener["spec"]["containers"]
+    container |= {"command": ["python3", "-uc"], "args": [_PRINT_DATAGRAMS]}
+    del container["readinessProbe"]
+    attacker.apply(listener, pod("on-node", second.name, NAMESPACE, hostNetwork=True))
+    wait_ready(attacker, "on-node")
+
+    def printed() -> list[str]:
+        return attacker.kubectl("logs", f"-n={NAMESPACE}", "listener", check=False).split()
+
+    wait_until(lambda: printed() == ["listening"])
+    vni = int(attacker.kubectl("get", "subnet", BLUE, "-o=jsonpath={.status.vni}"))
+    mac = run(attacker, "listener", "cat", "/sys/class/net/eth0/address")
+    headers = VXLAN(flags="Instance", vni=vni) / Ether(src="02:00:00:00:00:77", dst=mac)
+    headers /= IP(src=_SPOOFED, dst="10.80.0.78") / UDP(sport=7000, dport=7000)
+
+    # The second packet shows that the headers are right, and that the first has had time to arrive.
+    send = "python3", "-c", _SEND_TO_OVERLAY, str(first.address)
+    run(attacker, "ordinary", *send, bytes(headers / b"from-pod").hex())
+    run(attacker, "on-node", *send, bytes(headers / b"from-node").hex())
+    wait_until(lambda: "from-node" in printed())
+    assert printed() == ["listening", "from-node"]

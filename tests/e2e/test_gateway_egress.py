@@ -81,14 +81,17 @@ def test_the_flow_log_of_the_node_daemon_names_the_pod(opened):
     opened.kubectl("patch", f"vpc/{BLUE}", "--type=merge", '-p={"spec": {"flowLog": null}}')
 
 
-def test_each_address_of_the_cluster_is_refused_and_counted(opened):
-    def drops(reason):
-        return json.loads(juneau(opened, 0, "drops", "--output=json"))["plane"][reason]
+def check_refused(cluster, host, port, reason):
+    def drops():
+        return json.loads(juneau(cluster, 0, "drops", "--output=json"))["plane"][reason]
 
+    before = drops()
+    assert "succeeded" not in run(cluster, CLIENT, "nc", "-zv", "-w1", host, str(port), check=False)
+    assert drops() > before, host
+
+
+def test_each_address_of_the_cluster_is_refused_and_counted(opened):
     wait_until(lambda: source(opened, CLIENT) == address_of(opened, opened.nodes[0]))
-    for address in (EXTERNAL, BALANCER):  # until kube-proxy of the client's node rewrites it
-        command = ("curl", "-s", "--max-time", "5", f"http://{address}/hostname")
-        wait_until(lambda: opened.nodes[0].run(*command, check=False).stdout == "ordinary")  # noqa: B023
     own, other = (address_of(opened, node) for node in opened.nodes)
     forbidden = [
         (own, 10250),
@@ -97,12 +100,20 @@ def test_each_address_of_the_cluster_is_refused_and_counted(opened):
         (get(opened, "pod/ordinary", ".status.podIP"), 8080),
         (METADATA, 80),
     ]
-    targets = dict.fromkeys(forbidden, "bpf.gateway_forbidden")
-    targets |= {(address, 80): "nft.gateway_rewritten" for address in (EXTERNAL, BALANCER)}
-    for (host, port), reason in targets.items():
-        before = drops(reason)
-        assert "succeeded" not in run(opened, CLIENT, "nc", "-zv", "-w1", host, str(port), check=False)
-        assert drops(reason) > before, host
+    for host, port in forbidden:
+        check_refused(opened, host, port, "bpf.gateway_forbidden")
+
+
+def test_what_kube_proxy_dnats_is_refused_and_counted(opened):
+    if not opened.has_kube_proxy:
+        pytest.skip("without kube-proxy, a gateway reaches these addresses: see cilium_suite.py")
+
+    wait_until(lambda: source(opened, CLIENT) == address_of(opened, opened.nodes[0]))
+    for address in (EXTERNAL, BALANCER):
+        # Wait until kube-proxy of the client's node rewrites it.
+        command = ("curl", "-s", "--max-time", "5", f"http://{address}/hostname")
+        wait_until(lambda: opened.nodes[0].run(*command, check=False).stdout == "ordinary")  # noqa: B023
+        check_refused(opened, address, 80, "nft.gateway_rewritten")
 
 
 def alert_is(cluster, folder, expected):
