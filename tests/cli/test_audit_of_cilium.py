@@ -53,7 +53,7 @@ def test_each_conflict_is_a_problem(options, values_to_set):
     report = audit(lambda: [config_map(options)])
 
     assert [problem["advice"].split()[1] for problem in report.problems] == values_to_set
-    assert "Cilium's settings in ConfigMap cilium/cilium-config" in report.facts["checked"]
+    assert report.facts["cilium"] == ["checked the settings in ConfigMap cilium/cilium-config"]
 
 
 def test_without_the_permission_it_says_that_it_has_not_checked():
@@ -70,4 +70,4 @@ def test_the_config_map_of_a_tenant_is_ignored():
     tenant = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "ada", "labels": labels}}
     report = audit(lambda: [config_map("cni-exclusive=true", "ada")], tenant)
 
-    assert "Cilium" not in str((report.facts, report.problems))
+    assert "cilium" not in str((report.facts, report.problems))

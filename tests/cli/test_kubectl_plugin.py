@@ -53,6 +53,8 @@ HEALTHY = [
 def run(command: str, *changed: dict[str, Any]) -> tuple[int, str]:
     class StaticCluster(Cluster):
         def items(self, *arguments: str) -> list[dict[str, Any]]:
+            if arguments[0] == "configmaps":
+                return []
             return [{"message": "no sandbox\x1b[2J"}] if arguments[0] == "events" else [*HEALTHY, *changed]
 
         def ask_many(self, node: str, path: str, queries: Any) -> Any:

@@ -107,7 +107,7 @@ def test_cilium_replaces_kube_proxy_and_masquerades_in_bpf_but_routes_through_ne
 
 def test_audit_accepts_the_values_of_the_manual_and_asks_for_each_that_is_missing(juneau):
     printed = plugin(juneau, "audit --no-nodes", status=None)
-    assert "Cilium's settings in ConfigMap kube-system/cilium-config" in printed
+    assert "checked the settings in ConfigMap kube-system/cilium-config" in printed
     assert "Cilium's chart" not in printed
 
     juneau.apply_config_map("{}")

@@ -56,7 +56,7 @@ def find(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
             continue  # a tenant may give its own ConfigMap this name
 
         place = f"ConfigMap {namespace_name}/{_CONFIG_MAP}"
-        facts.append(("checked", f"Cilium's settings in {place}"))
+        facts.append(("cilium", f"checked the settings in {place}"))
         for cause, chart_value, option in _conflicts(config_map.get("data") or {}):
             advice = f"set {chart_value} in Cilium's chart ({option} in {place}), and restart its agents"
             findings.append(Finding(cause, advice))
