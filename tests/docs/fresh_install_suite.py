@@ -51,7 +51,8 @@ class Shell:
 
 @pytest.fixture(scope="module")
 def bare(tmp_path_factory):
-    return Shell(tmp_path_factory.mktemp("venv")).install(JUNEAU)
+    # pytest's own folders are closed to other users, and as root `juneau run` becomes another.
+    return Shell(tmp_path_factory.mktemp("home") / "venv").install(JUNEAU)
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +79,7 @@ def with_frameworks(of_guide):
     ],
 )
 def test_a_command_of_the_readme(bare, verb, options, expected, tmp_path):
+    tmp_path.chmod(0o755)
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     [command] = re.findall(rf"^juneau {verb} .*", (ROOT / "README.md").read_text(), re.M)
     assert expected in bare.run(f"{command} {options}", tmp_path)

@@ -208,6 +208,12 @@ def test_anyio_gives_no_host_the_worker_threads_of_another(net):
     assert net.run(main(), on=net.host("app")) == ("app", 3)
 
 
+def test_anyio_gives_no_host_a_worker_thread_from_outside_the_network():
+    asyncio.run(anyio.to_thread.run_sync(int))
+    with Network() as net:
+        assert net.run(anyio.to_thread.run_sync(nap), on=net.host("app")) == ("app", 1)
+
+
 def test_an_older_pool_of_multiprocessing_is_refused(net):
     with (
         multiprocessing.pool.ThreadPool(1) as pool,

@@ -18,7 +18,7 @@ from juneau.sockets.patches import LOOKUPS
 from juneau.testing.network.errors import refuse, warn
 from juneau.testing.network.patching.shims import SHIMS, THIS_THREAD, Shim, method_shim
 from juneau.testing.network.stdlib.clocks import INSTEAD_OF_PATCHES
-from juneau.testing.network.stdlib.per_host_tasks_and_threads import patch_anyio
+from juneau.testing.network.stdlib.per_host_tasks_and_threads import patch_anyio, patch_anyio_pool
 
 _POSTGRESQL_PORT: Final = "5432"
 
@@ -135,6 +135,11 @@ class _OrderedSet(dict[Any, None]):
         del self[item]
 
 
+def _anyio_backend(backend: Any) -> Iterator[Patch]:
+    yield from _anyio_scopes(backend)
+    yield from patch_anyio_pool(backend)
+
+
 def _anyio_scopes(backend: Any) -> Iterator[Patch]:
     """Make anyio cancel nested scopes in the order of their creation, not by their addresses in memory."""
 
@@ -175,7 +180,7 @@ def _time_machine_in_c(module: Any) -> list[Patch]:
 LIBRARY_PATCHES: Final = ImportPatches(
     {
         "aiohttp.resolver": _aiohttp_resolver,
-        "anyio._backends._asyncio": _anyio_scopes,
+        "anyio._backends._asyncio": _anyio_backend,
         "anyio.lowlevel": patch_anyio,
         "freezegun.api": _freezegun,
         "gevent.resolver.thread": _gevent_resolver,

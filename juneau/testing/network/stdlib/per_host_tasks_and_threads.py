@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from juneau.testing.network.hosts.shared_simulation_state import Simulation
-from juneau.testing.network.patching.shims import Shim
+from juneau.testing.network.patching.shims import Shim, method_shim
 from juneau.testing.network.scheduler.loop import VirtualLoop, running_boot
 
 _real_all_tasks: Final = asyncio.all_tasks
@@ -50,3 +50,19 @@ def patch_anyio(lowlevel: Any) -> Iterator[tuple[Any, str, Any]]:
         return property(Shim(real.fget, of_host))
 
     yield lowlevel.RunVar, "_current_vars", replace
+
+
+def patch_anyio_pool(backend: Any) -> Iterator[tuple[Any, str, Any]]:
+    """Keep anyio's worker threads in a `RunVar`. From 4.17 on, it has one pool for the whole process."""
+    pool_of_host = backend.RunVar("worker thread pool")
+
+    def replace(real: Any) -> Any:
+        def submit(simulation: Simulation, pool: Any, *args: Any, **kwargs: Any) -> Any:
+            if pool_of_host.get(None) is None:
+                pool_of_host.set(type(pool)())
+            return real(pool_of_host.get(), *args, **kwargs)
+
+        return method_shim(real, submit)
+
+    if hasattr(backend, "WorkerThreadPool"):
+        yield backend.WorkerThreadPool, "submit", replace
