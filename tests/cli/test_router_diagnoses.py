@@ -78,6 +78,7 @@ def test_trace_says_why_a_packet_is_not_forwarded(cluster):
     }.items():
         assert text in problem(cluster, f"trace --from {ends}")
 
+    assert "add --router POD" in cluster.trace(HOST, "10.96.0.80:80")["note"]
     with pytest.raises(ClusterError, match="--router needs an address"):
         Trace(cluster, "client", router="active")
 

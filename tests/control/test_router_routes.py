@@ -105,8 +105,17 @@ async def test_the_condition_reports_a_route_without_traffic(blue, change, reaso
 async def test_a_range_of_a_subnet_gets_a_warning(blue):
     assert warnings(blue, table("10.0.0.0/8")) == []
     assert warnings(blue, table("10.80.0.0/24")) == [
-        "spec.routes: 10.80.0.0/24 goes to no router, because Subnet blue has 10.80.0.0/24"
+        "the route for 10.80.0.0/24 leads to no router, because Subnet blue has 10.80.0.0/24"
     ]
+    assert "the route to Services has 10.96.0.0/12" in warnings(blue, table("10.100.0.0/16"))[0]
+    assert "Subnet late has 192.168.0.0/20" in warnings(blue, subnet("late", "blue", "192.168.0.0/20"))[0]
+
+
+async def test_a_service_of_another_vpc_gets_a_warning_in_either_order(blue):
+    ordinary = service("vpn", HEADLESS)
+    assert "names it as a router, which has no effect" in warnings(blue, ordinary)[0]
+    await blue.apply(ordinary)
+    assert warnings(blue, table()) == ["Service default/vpn is not in Vpc blue"]
 
 
 @pytest.mark.parametrize(

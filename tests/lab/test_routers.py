@@ -1,15 +1,17 @@
 """Routes through a Pod, on three nodes with real daemons. router_nodes.py has the topology."""
 
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from scapy.layers.inet import ICMP, IP, UDP
 
 from bench.peers.nodes import NODES, SERVER
 from juneau.control.api import resources as res
 from juneau.model.routers import MAX_ROUTER_ENDPOINTS
 from tests.e2e.earlier_release import BEFORE_ROUTERS, check_out
 from tests.lab.router_nodes import ADDRESS, CLUSTER_IP, HOST, PEER, SITE, USUAL, router_nodes, via_router
-from tests.waiting import wait_until
+from tests.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -34,6 +36,14 @@ def transfers(sender, receiver, size=500_000):
     with ThreadPoolExecutor(1) as pool, receiver.makefile("rb") as stream:
         pool.submit(sender.sendall, bytes(size))
         return len(stream.read(size)) == size
+
+
+def send_unreachable(rig, sender, source, quoted):
+    error = IP(src=source, dst=quoted.src) / ICMP(type=3, code=3) / quoted
+    with rig.nodes.inside(
+        sender, lambda: socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW)
+    ) as raw:
+        raw.sendto(bytes(error), (quoted.src, 0))
 
 
 def assert_closed(rig):
@@ -119,6 +129,31 @@ def test_an_isolated_pod_learns_the_path_mtu(rig, router):
     with rig.connection("blue", "blue-site") as (pod, site):
         assert transfers(pod, site)
     assert "mtu 1300" in rig.nodes.shell("blue", f"ip route get {HOST}")
+
+
+@each_router
+@pytest.mark.parametrize("hop", ["10.8.0.1", "192.168.7.1", "the router"])
+def test_an_error_of_any_hop_reaches_an_isolated_pod(rig, router, hop):
+    rig.activate(router)
+    rig.isolate("blue", policyTypes=["Ingress"])
+    with rig.udp("blue") as client:
+        client.settimeout(WAIT_TIMEOUT_S)
+        client.connect(("192.168.7.255", 9))  # nothing else answers there
+        client.send(b"test")
+        quoted = IP(src="10.80.0.9", dst="192.168.7.255") / UDP(sport=client.getsockname()[1], dport=9)
+        send_unreachable(rig, router, ADDRESS[router] if hop == "the router" else hop, quoted)
+        with pytest.raises(ConnectionRefusedError):
+            client.recv(1)
+
+
+@pytest.mark.parametrize(
+    ("sender", "node", "about"), [("vpn", "two", ADDRESS["other"]), ("other", "three", HOST)]
+)
+def test_an_error_gives_no_further_source(rig, sender, node, about):
+    before = rig.drops(node, "bpf.spoofed_ip")
+    for _ in range(20):
+        send_unreachable(rig, sender, "10.8.0.1", IP(src="10.80.0.9", dst=about) / UDP())
+    wait_until(lambda: rig.drops(node, "bpf.spoofed_ip") >= before + 20)
 
 
 def test_the_policy_of_the_router_says_who_may_use_it_and_whom_the_site_may_reach(rig):

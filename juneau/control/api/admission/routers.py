@@ -9,8 +9,9 @@ from ipaddress import IPv4Address, IPv4Network
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.resources import Key, RouteTable, Subnet, Vpc
+from juneau.control.api.resources import ANNOTATION, Key, Resource, RouteTable, Service, Subnet, Vpc
 from juneau.model.cluster import DEFAULT_VPC
+from juneau.model.policy import has_service_routing
 from juneau.model.routers import NEVER_ROUTED
 from juneau.model.virtual_service_settings import InvalidSettings, read
 
@@ -31,31 +32,63 @@ def routes(table: RouteTable) -> Iterator[Refusal]:
             yield Refusal(cause, "choose another range")
 
 
-def warnings(
-    objects: Objects, new: RouteTable | Vpc | Subnet, installation: Installation
-) -> Iterator[Refusal]:
-    """Warn of a router's range that lies inside one of the Vpc, or that has a server which nodes dial."""
-    vpc = new.key if isinstance(new, Vpc) else Key("Vpc", new.spec.vpc)
-    if not isinstance(new, RouteTable):
-        if new.spec.virtual_services:
-            ranges = [cidr for table in objects.referring(RouteTable, vpc) for cidr in _router_ranges(table)]
-            yield from _servers_inside(new, ranges, installation)
-        return
+def foreign_service(service: Service, vpc: str) -> Refusal:
+    return Refusal(
+        f"{service} is not in Vpc {vpc}", f"give it the annotation {ANNOTATION}vpc, or name another"
+    )
 
-    ranges = _router_ranges(new)
+
+def warnings(objects: Objects, new: Resource, installation: Installation) -> Iterator[Refusal]:
+    """Warn of a route that leads to no router, and of a server in its range that nodes would dial."""
+    if isinstance(new, RouteTable):
+        yield from _of_table(objects, new, installation)
+    elif isinstance(new, Vpc | Subnet):
+        vpc = new.key if isinstance(new, Vpc) else Key("Vpc", new.spec.vpc)
+        ranges = [cidr for table in objects.referring(RouteTable, vpc) for cidr in _router_ranges(table)]
+        if isinstance(new, Subnet):
+            yield from _inside(ranges, new.spec.cidr, new)
+        yield from _servers_inside(new, ranges, installation)
+    elif isinstance(new, Service) and not new.awaited_subnet:
+        tables = objects.referring(RouteTable, new)
+        if any(table.spec.vpc != new.vpc for table in tables):
+            # The table may be another tenant's, so the warning does not name it.
+            cause = "a RouteTable of another Vpc names it as a router, which has no effect"
+            yield Refusal(cause, f"check its annotation {ANNOTATION}vpc")
+
+
+def _of_table(objects: Objects, table: RouteTable, installation: Installation) -> Iterator[Refusal]:
+    ranges = _router_ranges(table)
     if not ranges:
         return
 
+    for named in filter(None, (route.via.router for route in table.spec.routes)):
+        service = objects.get(Service, named.name, named.namespace)
+        if service and service.vpc != table.spec.vpc and not service.awaited_subnet:
+            yield foreign_service(service, table.spec.vpc)
+
+    vpc = objects.get(Vpc, table.spec.vpc)
+    if vpc is None:
+        return
     for cidr in ranges:
         # The ranges of a Vpc are disjoint, so one that contains `cidr` is the only one that overlaps it.
-        own = next(iter(objects.ranges.overlapping(vpc, cidr)), None)
-        if own and cidr.subnet_of(own.cidr):
-            cause = f"spec.routes: {cidr} goes to no router, because {own.owner} has {own.cidr}"
-            yield Refusal(cause, "choose another range")
+        if own := next(iter(objects.ranges.overlapping(vpc.key, cidr)), None):
+            yield from _inside([cidr], own.cidr, own.owner)
+    if has_service_routing(vpc.spec):
+        for cidr in installation.service_cidrs:
+            yield from _inside(ranges, cidr, "the route to Services")
 
-    for owner in (objects.get(Vpc, vpc.name), *objects.referring(Subnet, vpc)):
-        if owner:
-            yield from _servers_inside(owner, ranges, installation)
+    yield from _servers_inside(vpc, ranges, installation)
+    for subnet in objects.referring(Subnet, vpc):
+        yield from _servers_inside(subnet, ranges, installation)
+
+
+def _inside(ranges: Sequence[IPv4Network], taken: IPv4Network, owner: object) -> Iterator[Refusal]:
+    for cidr in ranges:
+        if cidr.subnet_of(taken):
+            yield Refusal(
+                f"the route for {cidr} leads to no router, because {owner} has {taken}",
+                "choose another range",
+            )
 
 
 def _router_ranges(table: RouteTable) -> list[IPv4Network]:

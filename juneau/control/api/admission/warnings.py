@@ -40,7 +40,6 @@ from juneau.control.api.resources import (
     NetworkPolicy,
     Pod,
     Resource,
-    RouteTable,
     Service,
     Subnet,
     Vpc,
@@ -72,8 +71,7 @@ def find(
         yield from caller_addresses.vpc_warnings(objects, made, old)
     if isinstance(given, Vpc) and isinstance(old, Vpc):
         yield from vpc_storage_keys.warnings(given, old)
-    if isinstance(made, RouteTable | Vpc | Subnet):
-        yield from routers.warnings(objects, made, installation)
+    yield from routers.warnings(objects, made, installation)
     yield from routed_subnets.warnings(objects, made, old)
 
     # The rest by kind. What cannot change later gets its warning only at the creation.
