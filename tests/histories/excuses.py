@@ -4,11 +4,11 @@ from enum import Enum
 
 
 class Excuse(Enum):
-    MIXED_VERSIONS = "SECURITY.md", "Each node applies each changed object on its own"
+    MIXED_VERSIONS = "docs/reference/cluster.md", "Each node applies each changed object on its own"
     UDP_BEFORE_FIRST_POLICY = "docs/reference/network-policy.md", "counts as its opener"
     EGRESS_ADDRESS_MOVED = "docs/reference/networks.md", "established ones [usually survive]"
     DOMAINS_CHANGED = "docs/reference/networks.md", "Adding or removing the whole field closes the gateway"
-    POD_TAKEN_FOR_ORDINARY = "SECURITY.md", "takes it for an ordinary Pod"
+    POD_TAKEN_FOR_ORDINARY = "docs/reference/cluster.md", "takes it for an ordinary Pod"
     PREVIOUS_RELEASE = "docs/design/testing.md", "A node of the previous release keeps the faults"
 
     def __init__(self, page, quote):
