@@ -172,7 +172,7 @@ class ClusterIpElements:
     async def put(self, view: ClusterView, names: Collection[ServiceName], *, is_all: bool) -> list[Element]:
         """Update the elements of these Services as recorded, and return those to pass to `Dnat.write`."""
         # The rules depend only on what operators write, because their change rewrites the whole table.
-        is_requested = bool(view.all(ClusterIpRequest) or view.all(ClusterPorts))
+        is_requested = bool(view.all(ClusterIpRequest)) or bool(view.all(ClusterPorts))
         clients = view.subnets.get(DEFAULT_SUBNET)
         self._dnat.set_cluster_ip_clients(clients.ranges if clients and is_requested else ())
 

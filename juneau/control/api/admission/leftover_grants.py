@@ -15,7 +15,7 @@ from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.graph.deletion_protection import helm_release
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Namespace, Resource, Service, Subnet, Vpc, VpcEndpoint
-from juneau.control.api.resources.core import NAME_LABEL
+from juneau.model.netpol.semantics import NAME_LABEL
 
 
 def warnings(objects: Objects, deleted: Resource) -> Iterator[Refusal]:

@@ -650,7 +650,7 @@ class Worker:
 
     async def _watch_secret(self) -> None:
         """Ask for a successor whenever the latest process was started with another Secret than today's."""
-        digest = None
+        digest: bytes | None = None
         while True:
             await asyncio.sleep(_SECRET_POLL_S)
             previous = digest
