@@ -290,6 +290,7 @@ def test_the_webhooks_cover_every_kind_that_has_rules():
     with_rules = {BY_KIND[kind].plural for kind in RULES}
     deleted = {
         "allocationclaims",
+        "namespaces",  # only for a warning
         "networkendpoints",
         "networkinterfaces",
         "servicenatattachments",

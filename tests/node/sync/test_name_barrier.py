@@ -8,7 +8,7 @@ from juneau.control.api import resources as res
 from juneau.control.store.interface import Refused, StoreError
 from juneau.model.cluster import DnsZone, Service, Subnet, Vpc
 from tests.manifest_text import backends, endpoint, namespace, ours, service, with_ip
-from tests.node.sync.test_reused_names_and_ids import run_ready_tasks, running
+from tests.node.sync.lagging_node import run_ready_tasks, running
 from tests.waiting import until
 
 ZONE = ours("DNSZone", "blue", "{vpc: other, domain: blue.test}")

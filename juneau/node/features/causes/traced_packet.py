@@ -43,8 +43,6 @@ class TracedPacket:
         self.predicted = predicted
         self.vpc = vpc
         """The Vpc whose Pod is meant as the target, or "" for whatever has the address."""
-        self.is_forwarded = probe.src != pod.ip
-        """Whether `pod` sends as a router, with another's address."""
         self.subnet = view.subnets[pod.subnet]
         self.is_at_node_ports = int(predicted.cluster_ip or 0) in view.vpc_by_id
         """Whether the BPF maps forward the packet to the node ports of a VPC, so that no route of a
@@ -80,6 +78,11 @@ class TracedPacket:
             )
         if self.routed_subnet:
             self.routed_pod = view.pods_by_vpc_ip.get((self.routed_subnet.vpc, probe.dst))
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether `pod` sends as a router, with another's address."""
+        return self.probe.src != self.pod.ip
 
     @property
     def ends_at_snat_address(self) -> bool:
