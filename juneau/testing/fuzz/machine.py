@@ -15,6 +15,7 @@ import ssl
 import sys
 import textwrap
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, ClassVar, Final
@@ -204,6 +205,12 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
 
     _resources: contextlib.ExitStack
     _targets: ClassVar[dict[type, Target]] = {}
+    _pools: ClassVar[dict[type, Counter[str]]] = defaultdict(Counter)
+    """For each machine class, the most resources of each kind that its server has kept without leaking."""
+    _failed_at_end: ClassVar[set[type]] = set()
+    """The machine classes for which the last checks have failed. Their further runs ignore `_pools`, because
+    Hypothesis must repeat the failure, and a shorter wait could miss a late exception.
+    """
     _hanging: ClassVar[set[type]] = set()
     """The machine classes whose server has hung before. Their further runs count as hanging after an eighth
     of the usual CPU time, which speeds up shrinking.
@@ -331,7 +338,11 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
             if self._child is not None and sys.exception() is None:
                 has_reply = any(isinstance(step, Receive) for step in self._opening)
                 self._exchange(Case(tuple(self._opening) if has_reply else ()))
-                self._check(self._last_problems(self._outcome(), has_reply=has_reply))
+                try:
+                    self._check(self._last_problems(self._outcome(), has_reply=has_reply))
+                except AssertionError:
+                    self._failed_at_end.add(type(self))
+                    raise
 
     def _teardown_fully(self) -> None:
         __tracebackhide__ = True
@@ -359,13 +370,15 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         def work(end: Any) -> None:
             self._commands.close()
             self._answers.close()
-            MachineRun(target, conditions, commands, answers, end).run()
+            MachineRun(target, conditions, pools, commands, answers, end).run()
 
         check_outside_network()
         target = self._target()
         enter = self._resources.enter_context
         hang_s = checks.HANG_S / 8 if type(self) in self._hanging else checks.HANG_S
         conditions = Conditions(hang_s=hang_s, kept=None if "leaks" in self._skipped else {})
+        pools = Counter[str]() if type(self) in self._failed_at_end else self._pools[type(self)]
+
         from_machine, to_run = os.pipe()
         from_run, to_machine = os.pipe()
         self._commands = enter(open(to_run, "wb", 0))  # noqa: SIM115
@@ -390,6 +403,7 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         self._child = None
         if outcome.failure:
             raise FuzzError(outcome.failure)
+        self._pools[type(self)] |= outcome.observed.kept
         if outcome.hang:
             self._hanging.add(type(self))
         return outcome

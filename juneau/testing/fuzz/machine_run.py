@@ -11,6 +11,7 @@ import inspect
 import itertools
 import pickle
 import traceback
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import IO, Any, Final, NamedTuple
@@ -56,13 +57,26 @@ class _Peer:
 
 class MachineRun(Run):
     def __init__(
-        self, target: Target, given: Conditions, commands: IO[bytes], answers: IO[bytes], end: End
+        self,
+        target: Target,
+        given: Conditions,
+        pools: Counter[str],
+        commands: IO[bytes],
+        answers: IO[bytes],
+        end: End,
     ) -> None:
+        """`pools` counts, by `Resource.kind`, what the server has kept in earlier examples without leaking.
+
+        The run does not wait for so many to end, which is costly if the server has frequent timers. But it
+        still repeats the example to see whether they grow, because a leak may be smaller than a pool.
+        """
+
         def close_and_end(outcome: Any) -> Any:
             answers.close()  # the machine then reads the outcome
             end(outcome)
 
         super().__init__(target, Case(None), given, close_and_end)
+        self._pools = pools.copy()
         self._commands = commands
         self._answers = answers
         self._peers: dict[int, _Peer] = {}
@@ -101,7 +115,17 @@ class MachineRun(Run):
         except Exception:  # noqa: BLE001 (the machine raises it)
             return None, RuntimeError(f"in the network's process:\n{traceback.format_exc()}")
 
+    def _excess(self) -> Counter[str]:
+        """Return how many more resources of each kind the server has than at its start."""
+        return Counter(each.kind for each in self._left()) - self._allowed
+
+    def _has_cleaned_up(self) -> bool:
+        return self._excess() <= self._pools
+
     async def _repeat(self) -> None:
+        # What the repetition adds would count as a leak, so it gets the whole time to end.
+        self._pools &= self._excess()
+
         for command in self._log:
             self.watchdog.progress = lambda: id(command)  # noqa: B023
             if command.method != "call":

@@ -480,10 +480,13 @@ class Run:
         """Give the server up to `PATIENCE_S` to clean up, and return the tasks, threads and connections of
         the kinds of which it still has too many. Return none if leaks are not looked for.
         """
-        await self._wait(lambda: not self._left())
-        if self._left():
+        await self._wait(self._has_cleaned_up)
+        if not self._has_cleaned_up():
             gc.collect()  # it closes sockets
         return self._left()
+
+    def _has_cleaned_up(self) -> bool:
+        return not self._left()
 
     def _left(self) -> list[Resource]:
         if self.conditions.kept is None:
