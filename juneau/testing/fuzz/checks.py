@@ -150,7 +150,7 @@ class Judge:
         self._certain_s = HANG_S
         self._kept: Counter[str] = Counter()
         self._patterns: dict[Case, Pattern] = {}
-        self._learned: set[tuple[Case, int]] = set()
+        self._learned: set[tuple[Steps, int]] = set()
         self._traces: dict[Steps, Trace] = {}
         self.rejects_replays = False
         self.interference = InterferenceJudge(self._run_as, self.known)
@@ -197,8 +197,17 @@ class Judge:
         return self._run(case, profiles=True, hang_s=HANG_S + 10 * self._cpu_s).program
 
     def observe(self, case: Case, *, is_patient: bool = False, **changes: Any) -> Outcome:
-        sent = max(sum(map(len, messages(each.steps or ()))) for each in (case, *changes.get("batch", ())))
-        hang_s = (self._certain_s if is_patient else self._suspicious_s) * (1 + min(sent / LONG, 4))
+        """Run a case, let the server clean up, and let the next client come.
+
+        `is_patient` is for confirming a problem: the server gets more CPU time, and the next client comes
+        later. `changes` are further fields of `Conditions`.
+        """
+        # A slow parser needs more time for long input, which is no hang.
+        cases = case, *changes.get("batch", ())
+        most_sent = max(_bytes_sent(each.steps or ()) for each in cases)
+        hang_s = self._certain_s if is_patient else self._suspicious_s
+        hang_s *= 1 + min(most_sent / LONG, 4)
+
         outcome = self._run(
             case,
             next_client=self.next_client,
@@ -239,27 +248,35 @@ class Judge:
         replies. If the process has died, all cases count as suspicious.
         """
         first = self.observe(cases[0], batch=tuple(cases[1:]))
-        result = {}
-        outcomes = [first, *first.batch]
         if not first.cpu_s:  # the process has died, at any case
             return dict.fromkeys(cases, True)
-        last_next = None
-        for case, outcome in zip(cases, outcomes, strict=False):
+
+        is_suspicious = {}
+        unfit_reply = None
+        for case, outcome in zip(cases, [first, *first.batch], strict=False):
+            # A group of cases shares one next client, and so one Reply. If that shows an unfit server, the
+            # rest of its group is still judged, but the outcomes of later groups mean nothing.
             next_reply = outcome.observed.next
-            if last_next is not None and next_reply is not last_next:
+            if unfit_reply is not None and next_reply is not unfit_reply:
                 break
-            problem = self.verdict(case, outcome, compare=False) if next_reply or outcome.hang else None
-            if problem:
-                result[case] = is_new(self, case, problem)
+
+            problem = None
+            if next_reply is not None or outcome.hang:
+                problem = self.verdict(case, outcome, compare=False)
+            if problem is not None:
+                is_suspicious[case] = is_new(self, case, problem)
             else:
-                result[case] = self._is_suspicious(case, outcome.observed)
+                is_suspicious[case] = self._is_suspicious(case, outcome.observed)
+
             if next_reply is not None and not self._may_go_on(case, next_reply):
-                last_next = next_reply
-        return result
+                unfit_reply = next_reply
+        return is_suspicious
 
     def _is_suspicious(self, case: Case, observed: Observations) -> bool:
+        """Return whether a case of a batch, which has shown no problem, needs a run on a fresh server."""
         if observed.next is None:
-            return True
+            return True  # the batch has ended before a next client could check the server
+
         steps = case.steps or ()
         reply = observed.replies[0]
         control = self.session.shape(steps).control
@@ -267,6 +284,8 @@ class Judge:
             return False
         if self.fits(control, reply.data) or _may_have_timed_out(steps, control, reply):
             return False
+
+        # The reply differs, because of a cut, or of data that earlier cases of the batch have stored.
         return is_new(self, case, _DEPENDS_ON_CUT)
 
     def _may_go_on(self, case: Case, next_reply: Reply) -> bool:
@@ -329,11 +348,17 @@ class Judge:
             self._kept += Counter({each.kind: REPORTED for each in self.observe(case).observed.leaked})
 
     def place(self, case: Case, problem: Problem) -> str:
+        """Return the part of a finding's id that names the parser which a cut has confused.
+
+        It is "" for other problems, and `COMBINED` if the case has more faults than one cut.
+        """
         if problem.key != _DEPENDS_ON_CUT.key:
             return ""
+
         steps = case.steps or ()
         shape = self.session.shape(steps)
-        if len(shape.cuts) != 1 or shape.is_pipelined or case != Case(steps):
+        has_faults_beyond_steps = case != Case(steps)
+        if len(shape.cuts) != 1 or shape.is_pipelined or has_faults_beyond_steps:
             return COMBINED
         return self.trace_to_cut(case).of_parser(self._trace(self.session.steps))
 
@@ -373,19 +398,28 @@ class Judge:
         If it does not match at first, further control runs show which parts of the right reply vary.
         """
         pattern = self._pattern(control)
-        case = Case(control)
         for sample in range(2 * _SAMPLES):
             if pattern.matches(reply):
                 return True
-            if (case, sample) not in self._learned:
-                self._learned.add((case, sample))
-                seed = 0 if sample < _SAMPLES else sample
-                delayed = Case((Pause(1_237 * sample), *control))
-                other = self._reply(delayed, seed=seed, other_date=sample % 2 == 1).data
-                # With another seed, a recorded answer to a challenge is wrong, and all the rest differs.
-                if not seed or _has_similar_size(other, pattern.example):
-                    pattern.learn(other)
+            self._learn_what_varies(control, sample)
         return pattern.matches(reply)
+
+    def _learn_what_varies(self, control: Steps, sample: int) -> None:
+        """Add the control run with the number `sample` to the pattern of `control`, unless it has that."""
+        if (control, sample) in self._learned:
+            return
+        self._learned.add((control, sample))
+
+        # Each sample starts at another time, and every second one on another date. Only the later ones get
+        # other random numbers too.
+        has_other_seed = sample >= _SAMPLES
+        delayed = Case((Pause(1_237 * sample), *control))
+        reply = self._reply(delayed, seed=sample if has_other_seed else 0, other_date=sample % 2 == 1)
+
+        pattern = self._pattern(control)
+        if has_other_seed and not _has_similar_size(reply.data, pattern.example):
+            return  # a recorded answer to a random challenge is wrong now, and all the rest differs
+        pattern.learn(reply.data)
 
     def _tokens(self) -> tuple[Token, ...]:
         if self._session_tokens is None:
@@ -424,19 +458,28 @@ class Judge:
         """Return the pattern that the beginning of the reply to the ordinary session must match if the server
         has had other clients before. Numbers, and parts that differ between control runs, may vary in it.
         """
-        if self._later is None:
-            plain = Case(self.session.steps)
-            self._later = pattern = Pattern(self._pattern(self.session.steps).example[:NEXT_BYTES])
-            pattern.ignore_numbers()
-            runs = [
-                self._run(plain, seed=n, other_date=n == 1, next_client=plain).observed
-                for n in range(_SAMPLES)
-            ]
-            first_replies = [reply for each in runs for reply in each.replies]
-            for reply in [*first_replies, *(each.next for each in runs)]:
-                if reply is not None and not pattern.is_cut_short(reply.data):
-                    pattern.learn(reply.data[:NEXT_BYTES])
-        return self._later
+        if self._later is not None:
+            return self._later
+
+        pattern = Pattern(self._pattern(self.session.steps).example[:NEXT_BYTES])
+        pattern.ignore_numbers()
+        self._later = pattern
+
+        # Each control run serves two ordinary clients in a row.
+        plain = Case(self.session.steps)
+        first_replies = []
+        second_replies = []
+        for seed in range(_SAMPLES):
+            observed = self._run(plain, seed=seed, other_date=seed == 1, next_client=plain).observed
+            first_replies += observed.replies
+            if observed.next is not None:
+                second_replies.append(observed.next)
+
+        for reply in first_replies + second_replies:
+            # A reply that is cut short is the bug that this pattern must reveal.
+            if not pattern.is_cut_short(reply.data):
+                pattern.learn(reply.data[:NEXT_BYTES])
+        return pattern
 
     def _is_served(self, reply: Reply | None) -> bool:
         if reply is None:
@@ -452,14 +495,19 @@ class Judge:
         yield from fatal_problems(outcome)
         observed = outcome.observed
         if observed.next is None:
-            return
+            return  # the run has ended early
+
         shape = self._shape_of(case)
         first = observed.replies[0]
         is_one_tcp_client = case.clients == 1 and not self.session.udp
+
+        # If the server has dropped the rest of a `send`, all else follows from that.
         if observed.unfinished_sends and shape.control and not self.fits(shape.control, first.data):
             effect = _both(self._pattern(shape.control).example, first)
             yield from (problem_of_send(send, effect) for send in observed.unfinished_sends)
             return
+
+        # What has happened to the case's own clients.
         yield from self._exceptions(case, shape, observed)
         yield from _failed_check(observed)
         yield from self._overflow(shape, observed)
@@ -469,12 +517,16 @@ class Judge:
             yield Problem("segmentation", "", "the client fails if its data is cut", first.error)
         if compare:
             yield from self._wrong_replies(case, shape, observed.replies)
+
+        # The state in which they have left the server.
         if shape.is_damaged and any(each.is_sleeping for each in observed.leaked):
-            return  # a mutated number may ask for that
+            return  # a mutated number may ask for a long sleep
         if observed.leaked:
             yield problem_of_leak(observed.leaked)
         yield from self._unserved_next_client(case, shape, observed, observed.next)
         yield from self._exceptions_for_next_client(observed)
+
+        # The checks that apply only to some families of cases, and need further runs.
         if case.steps is not None and is_one_tcp_client and self.repeats:
             yield from self._no_reply(case.steps, first)
             if compare and not self._is_refused:
@@ -503,7 +555,7 @@ class Judge:
         raising = [problem_of(raised, is_valid=is_valid) for raised in observed.raised]
         # A case with several mutations may have a known exception before a new one.
         for problem in sorted(raising, key=lambda each: each.is_among(self.known)):
-            if self._counts(case, problem.evidence, shape, observed.replies):
+            if self._is_finding(case, problem.evidence, shape, observed.replies):
                 yield problem
 
     def _overflow(self, shape: Shape, observed: Observations) -> Iterator[Problem]:
@@ -535,16 +587,23 @@ class Judge:
     ) -> Iterator[Problem]:
         if "next-client" in self.skip:
             return
-        details = self._next_client(case, shape, reply, observed.replies[0])
+        details = self._why_next_reply_is_wrong(case, shape, reply, observed.replies[0])
         if details:
             traces = [each.trace for each in observed.raised + observed.raised_later if each.is_uncaught]
             details = "\n".join([details, *traces[:2]])
             yield Problem("next-client", "", NOT_SERVED, details, evidence=self._is_missing(reply))
 
     def _exceptions_for_next_client(self, observed: Observations) -> Iterator[Problem]:
+        if not self.repeats:
+            return  # the next client replays a session that does not work anyway
+
         for raised in observed.raised_later:
+            if raised.is_expected:
+                continue
+
+            # If the session is bad input itself, the server may log any exception while it refuses that.
             is_defect = raised.is_defect and not self._is_refused
-            if self.repeats and not raised.is_expected and (raised.is_uncaught or is_defect):
+            if raised.is_uncaught or is_defect:
                 summary = f"{raised.summary}, for the next client"
                 yield problem_of(raised, is_valid=False)._replace(summary=summary, involves_next=True)
 
@@ -554,23 +613,41 @@ class Judge:
         A server may drop a slow client after a while, or if it has too much to send, but not at once.
         """
         reply = observed.replies[0]
-        if StopReading() not in steps or Abort() in steps or Close() in steps or not reply.is_closed:
+        has_client_left = Abort() in steps or Close() in steps
+        if StopReading() not in steps or has_client_left or not reply.is_closed:
             return
+
+        if observed.discarded:
+            yield from self._truncation_by_abort(shape, observed)
+        elif reply.error:
+            yield from self._truncation_by_reset(shape, reply)
+
+    def _truncation_by_abort(self, shape: Shape, observed: Observations) -> Iterator[Problem]:
         for loss, stack, place in observed.discarded:
-            is_complete = shape.control is not None and not shape.is_pipelined
-            is_complete = is_complete and loss.written >= len(self._pattern(shape.control or ()).example)
-            if loss.silent_s < LINGER_S and (loss.is_after_close or is_complete):
+            has_written_all = False
+            if shape.control is not None and not shape.is_pipelined:
+                has_written_all = loss.written >= len(self._pattern(shape.control).example)
+
+            # In the middle of a reply, or after a long wait, an abort drops a slow client on purpose.
+            is_reply_finished = loss.is_after_close or has_written_all
+            if is_reply_finished and loss.silent_s < LINGER_S:
+                origin = ids.function_at(*place) if place else ""
                 details = f"It aborts a transport that has {loss.unsent:,} unsent bytes:\n{stack}"
-                yield Problem("truncation", ids.function_at(*place) if place else "", _CUT_SHORT, details)
-        is_brief = shape.longest_pause < LINGER_S * SECOND
-        if reply.error and is_brief and shape.control and not (shape.is_pipelined or observed.discarded):
-            pattern = self._pattern(shape.control)
-            if pattern.is_cut_short(reply.data):
-                details = (
-                    f"It resets the connection after {len(reply.data):,} of {len(pattern.example):,} bytes."
-                )
-                details += "\nLinux does that for a socket with unread input, or with SO_LINGER of 0."
-                yield Problem("truncation", "reset", _CUT_SHORT, details)
+                yield Problem("truncation", origin, _CUT_SHORT, details)
+
+    def _truncation_by_reset(self, shape: Shape, reply: Reply) -> Iterator[Problem]:
+        if shape.longest_pause >= LINGER_S * SECOND:
+            return  # the server may have timed the client out
+        if not shape.control or shape.is_pipelined:
+            return  # the whole reply is not known
+
+        pattern = self._pattern(shape.control)
+        if pattern.is_cut_short(reply.data):
+            details = (
+                f"It resets the connection after {len(reply.data):,} of {len(pattern.example):,} bytes."
+                "\nLinux does that for a socket with unread input, or with SO_LINGER of 0."
+            )
+            yield Problem("truncation", "reset", _CUT_SHORT, details)
 
     def _no_reply(self, steps: Steps, reply: Reply) -> Iterator[Problem]:
         """Yield a problem if the server neither answers nor closes after the last request of `steps`,
@@ -581,6 +658,8 @@ class Judge:
         replaced = self.session.replaced_word(steps)
         if replaced is None:
             return
+
+        # If the server ignores every word that it does not know, that is one finding for all of them.
         index, edit = replaced
         data = self.session.messages[index]
         with_unknown = self.session.with_edit(index, unknown_word(data, edit.start, edit.end))
@@ -589,31 +668,31 @@ class Judge:
             new = "an unknown word"
         else:
             origin = new = edit.new.decode()
+
         old = data[edit.start : edit.end].decode()
         details = f"sent: {excerpt(messages(steps)[-1])}"
         summary = f"the server neither replies nor closes if {old} becomes {new}"
         yield Problem("no-reply", origin, summary, details, may_be_meant=True)
 
-    def _counts(self, case: Case, raised: Raised, shape: Shape, replies: list[Reply]) -> bool:
+    def _is_finding(self, case: Case, raised: Raised, shape: Shape, replies: list[Reply]) -> bool:
         """Return whether an exception is a finding. A lost connection or a timeout never is.
 
         Without `strict`, neither is a logged exception with which the server only refuses bad, late,
         pipelined or concurrent requests. That is added to `refusals`.
         """
-        if raised.is_expected or raised.is_uncaught or self.strict:
-            return not raised.is_expected
+        if raised.is_expected:
+            return False
+        if raised.is_uncaught or self.strict:
+            return True
+
         if shape.is_damaged or shape.is_truncated:
             is_refusal = raised.refuses_bad_input(
                 is_answered=_is_answered(raised, replies) or self._would_be_answered(case, raised),
                 has_client_left=shape.is_damaged and replies[0].left_at <= raised.at,
             )
         else:
-            # A handler may learn only at the end of the connection that its server has timed the client out.
-            allowed_pause = SECOND if raised.at < replies[0].left_at else 10 * SECOND
-            is_late = shape.longest_pause > allowed_pause
-            may_refuse = is_late or shape.is_pipelined or len(replies) > 1
-            is_refusal = may_refuse and not raised.is_programming_error
-            is_refusal &= not raised.is_defect or (raised.is_caught_by_user and _is_answered(raised, replies))
+            is_refusal = _refuses_valid_input(raised, shape, replies)
+
         if is_refusal:
             self.refusals.setdefault(raised.summary, raised.message)
         return not is_refusal
@@ -625,39 +704,57 @@ class Judge:
 
         The result is False for an exception that does not look like a bug anyway.
         """
-        if not raised.is_caught_by_user or not (raised.is_defect or raised.is_programming_error):
+        looks_like_a_bug = raised.is_defect or raised.is_programming_error
+        if not raised.is_caught_by_user or not looks_like_a_bug:
             return False
-        if raised.origin not in self._answered and ("exceptions", raised.origin) not in self.known:
-            steps = takewhile(lambda step: not isinstance(step, Abort | Close | Shutdown), case.steps or ())
-            end: list[Step] = [ResumeReading(), Shutdown(), Receive(MIB)]
-            if self.session.udp:
-                end.remove(Shutdown())
-            control = self._run(
-                Case((*steps, *end)), next_client=Case(()), hang_s=self._suspicious_s
-            ).observed
-            if any(e.origin == raised.origin and _is_answered(e, control.replies) for e in control.raised):
+        if raised.origin in self._answered:
+            return True
+        if ("exceptions", raised.origin) in self.known:
+            return False  # it was reported, so a further run would change nothing
+
+        # This client sends the same. Where the case's client has left, it waits for a reply.
+        steps = list(takewhile(lambda step: not isinstance(step, Abort | Close | Shutdown), case.steps or ()))
+        steps.append(ResumeReading())
+        if not self.session.udp:
+            steps.append(Shutdown())
+        steps.append(Receive(MIB))
+        control = self._run(Case(tuple(steps)), next_client=Case(()), hang_s=self._suspicious_s).observed
+
+        for again in control.raised:
+            if again.origin == raised.origin and _is_answered(again, control.replies):
                 self._answered.add(raised.origin)
-        return raised.origin in self._answered
+                return True
+        return False
 
     def _compare(
         self, case: Case, steps: Steps, shape: Shape, control: Steps, reply: Reply
     ) -> Iterator[Problem]:
         """Yield a problem if the reply to one client differs from the control's without an excuse."""
         is_cut = bool(shape.cuts or case.split)
-        is_slow = StopReading() in steps
-        if not (is_cut or is_slow or shape.is_pipelined) or (is_cut and "segmentation" in self.skip):
+        reads_slowly = StopReading() in steps
+        if not (is_cut or reads_slowly or shape.is_pipelined):
+            return  # the case has nothing that could be blamed for a difference
+        if is_cut and "segmentation" in self.skip:
             return
         if self.fits(control, reply.data):
             return
+
         pattern = self._pattern(control)
         details = _both(pattern.example, reply)
-        if is_slow:  # the server may drop the client, or data for it
-            if not (shape.is_pipelined or reply.is_closed) and self._is_stuck(control, reply):
+        if reads_slowly:
+            # The server may drop such a client, or data for it. But it must not just stop sending.
+            if not shape.is_pipelined and not reply.is_closed and self._is_stuck(control, reply):
                 yield Problem("buffers", "stuck", "the reply stops after the client has read slowly", details)
             return
+
+        # Requests that are under way together may be answered in any order.
         may_reorder = shape.is_pipelined or case.split or _is_answered_early(shape, reply)
-        if (may_reorder and pattern.is_reordered(reply.data)) or _may_have_timed_out(steps, control, reply):
+        if may_reorder and pattern.is_reordered(reply.data):
             return
+        if _may_have_timed_out(steps, control, reply):
+            return
+
+        # The remaining excuses cost further runs, which a known problem is not worth.
         if is_cut and not is_new(self, case, _DEPENDS_ON_CUT):
             return
         if shape.is_pipelined:
@@ -677,24 +774,34 @@ class Judge:
         """
         if reply.is_closed_promptly:
             return
+
         if shape.cuts or case.split:
             without_pipelining = self.verdict(case._replace(steps=_in_turn(steps, control)))
             if without_pipelining:
                 yield without_pipelining
                 return
+
+        # A missing reply is lost only if a longer wait does not bring it.
         pattern = self._pattern(control)
-        if pattern.is_cut_short(reply.data) and pattern.is_cut_short(self._reply(_waiting(case, steps)).data):
-            yield Problem("pipelining", "", "a pipelined request loses its reply", details)
-        elif (
-            "segmentation" not in self.skip
-            and self.fits(control, self._reply(_apart(control)).data)
-            and not self._depends_on_time(case, steps, shape, control, reply)
-        ):
+        if pattern.is_cut_short(reply.data):
+            after_longer_wait = self._reply(_waiting(case, steps))
+            if pattern.is_cut_short(after_longer_wait.data):
+                yield Problem("pipelining", "", "a pipelined request loses its reply", details)
+                return
+
+        if "segmentation" in self.skip:
+            return
+        in_separate_segments = self._reply(_apart(control))
+        if not self.fits(control, in_separate_segments.data):
+            return  # the shared segment is not the cause
+        if not self._depends_on_time(case, steps, shape, control, reply):
             yield Problem("segmentation", "", "the reply differs if requests share a segment", details)
 
     def _is_stuck(self, control: Steps, reply: Reply) -> bool:
+        """Return whether the reply lacks its end, rather than a part in its middle that was dropped."""
         pattern = self._pattern(control)
-        return pattern.is_cut_short(reply.data) and not pattern.example.endswith(reply.data[-64:])
+        has_usual_end = pattern.example.endswith(reply.data[-64:])
+        return pattern.is_cut_short(reply.data) and not has_usual_end
 
     def _depends_on_time(self, case: Case, steps: Steps, shape: Shape, control: Steps, reply: Reply) -> bool:
         """Return whether `reply` differs from the control's only because the case takes longer, and not
@@ -702,21 +809,31 @@ class Judge:
         this.
         """
         expected = self._pattern(control).example
-        pattern = copy.copy(self._pattern(control))
+        pattern = copy.copy(self._pattern(control))  # what it learns here holds only for this case
+
+        # Sessions that take as long, but have no cuts, may get the same reply.
         extra = Pause(max(duration(steps) - duration(control), 1))
-        for delayed in ((extra, *control), (*control, extra), _uncut(steps, shape)):
-            if not shape.is_pipelined and (extra.duration > MILLISECOND or pattern.varies):
+        may_show_in_reply = extra.duration > MILLISECOND or pattern.varies
+        if may_show_in_reply and not shape.is_pipelined:
+            for delayed in ((extra, *control), (*control, extra), _uncut(steps, shape)):
                 pattern.learn(self._reply(Case(delayed)).data)
-        if pattern.matches(reply.data) or pattern.matches(self._reply(_waiting(case, steps)).data):
+        if pattern.matches(reply.data):
             return True
-        # A reply may say how long the request took.
-        slower = [Pause(3 * s.duration + 7) if isinstance(s, Pause) else s for s in steps]
-        other = self._reply(case._replace(steps=tuple(slower))).data
-        if other == reply.data or pattern.matches(other):
+
+        # The right reply may just be late.
+        after_longer_wait = self._reply(_waiting(case, steps)).data
+        if pattern.matches(after_longer_wait):
+            return True
+
+        # A reply may say how long the request took. Then the same cuts with longer pauses get a third reply,
+        # and all three differ only in the same parts.
+        slower = [Pause(3 * step.duration + 7) if isinstance(step, Pause) else step for step in steps]
+        slower_reply = self._reply(case._replace(steps=tuple(slower))).data
+        if slower_reply == reply.data or pattern.matches(slower_reply):
             return False
-        own = Pattern(reply.data)
-        own.learn(other)
-        return own.matches(expected)
+        with_cuts = Pattern(reply.data)
+        with_cuts.learn(slower_reply)
+        return with_cuts.matches(expected)
 
     def _compare_concurrent(
         self, case: Case, steps: Steps, shape: Shape, control: Steps, replies: list[Reply]
@@ -729,25 +846,31 @@ class Judge:
         """
         is_simple = case.clients == 2 and control == self.session.steps and not shape.is_pipelined
         is_quick = duration(steps) < min(SHORT_PAUSE, duration(control) + 10 * MILLISECOND)
-        if not (is_simple and is_quick) or StopReading() in steps or self.rejects_replays:
+        if not is_simple or not is_quick or StopReading() in steps:
             return
+        if self.rejects_replays:
+            return  # one client is a replay of the other
+
         wrong = next((reply for reply in replies if not self._is_served(reply)), None)
         if wrong is None:
             return
+
         pattern = self._for_later_clients()
         details = _both(pattern.example, wrong)
         if not shape.cuts:
             if pattern.is_cut_short(wrong.data) and not wrong.is_closed:
                 yield Problem("next-client", "", ONE_OF_TWO, details)
-        else:
-            alone = self._reply(Case(steps))
-            uncut = self._run(Case(control, clients=2)).observed.replies
-            if all(map(self._is_served, [alone, *uncut])) and not _is_answered_early(shape, alone):
-                yield Problem(
-                    "segmentation", "two-clients", "the segments of two clients affect each other", details
-                )
+            return
 
-    def _next_client(self, case: Case, shape: Shape, reply: Reply, first: Reply) -> str:
+        one_with_cuts = self._reply(Case(steps))
+        two_without_cuts = self._run(Case(control, clients=2)).observed.replies
+        if not all(map(self._is_served, [one_with_cuts, *two_without_cuts])):
+            return  # the cuts alone, or the second client alone, change the reply
+        if _is_answered_early(shape, one_with_cuts):
+            return  # the cut is between two requests, where the other client may change stored data
+        yield Problem("segmentation", "two-clients", "the segments of two clients affect each other", details)
+
+    def _why_next_reply_is_wrong(self, case: Case, shape: Shape, reply: Reply, first: Reply) -> str:
         """Return what is wrong with `reply`, which the next client has got, or "" if nothing is. `first` is
         the reply to the case's own client.
 
@@ -775,15 +898,45 @@ class Judge:
         message.
         """
         steps = case.steps or ()
-        if Abort() not in steps or shape.is_damaged or shape.is_pipelined or _is_answered_early(shape, reply):
+        if Abort() not in steps:
             return False
-        after = self.session.through(sum(map(len, messages(steps))))
-        sent = [index for index in self.session.messages if index < len(after)]
-        if not sent or (len(sent) == 1 and shape.is_truncated):
+        if shape.is_damaged or shape.is_pipelined or _is_answered_early(shape, reply):
+            return False  # it is not known which requests the server has executed
+
+        with_last_message = self.session.through(_bytes_sent(steps))
+        message_indexes = [index for index in self.session.messages if index < len(with_last_message)]
+        is_within_first_message = len(message_indexes) == 1 and shape.is_truncated
+        if not message_indexes or is_within_first_message:
             return True
-        controls = (Case(each, case.clients) for each in (after[: sent[-1]], after))
-        next_replies = (self._run(each, next_client=self.next_client).observed.next for each in controls)
-        return all(map(self._is_served, next_replies))
+
+        without_last_message = with_last_message[: message_indexes[-1]]
+        for control in (without_last_message, with_last_message):
+            outcome = self._run(Case(control, case.clients), next_client=self.next_client)
+            if not self._is_served(outcome.observed.next):
+                return False
+        return True
+
+
+def _bytes_sent(steps: Steps) -> int:
+    return sum(map(len, messages(steps)))
+
+
+def _refuses_valid_input(raised: Raised, shape: Shape, replies: list[Reply]) -> bool:
+    """Return whether a logged exception only refuses requests that are late, pipelined or concurrent."""
+    if raised.at < replies[0].left_at:
+        allowed_pause = SECOND
+    else:
+        # A handler may learn only at the end of the connection that its server has timed the client out.
+        allowed_pause = 10 * SECOND
+
+    is_late = shape.longest_pause > allowed_pause
+    may_refuse = is_late or shape.is_pipelined or len(replies) > 1
+    if not may_refuse or raised.is_programming_error:
+        return False
+
+    if raised.is_defect:  # only code that catches it and replies shows that it was foreseen
+        return raised.is_caught_by_user and _is_answered(raised, replies)
+    return True
 
 
 def _failed_check(observed: Observations) -> Iterator[Problem]:
@@ -828,9 +981,13 @@ def _may_have_timed_out(steps: Steps, control: Steps, reply: Reply) -> bool:
     latency = max((step.delay for step in control if isinstance(step, Receive)), default=0)
     if extra <= 30 * MILLISECOND + min(latency, SECOND // 4):
         return False
-    before = [0, *reply.sizes]
-    has_reacted = any(isinstance(s, Pause) and reply.sizes[n] > before[n] for n, s in enumerate(steps))
-    return extra > SHORT_PAUSE or has_reacted or reply.is_closed
+    if extra > SHORT_PAUSE or reply.is_closed:
+        return True
+
+    # Data that arrives during a pause may be the server's notice of a timeout.
+    sizes_before = [0, *reply.sizes]
+    pauses = [index for index, step in enumerate(steps) if isinstance(step, Pause)]
+    return any(reply.sizes[index] > sizes_before[index] for index in pauses)
 
 
 def _uncut(steps: Steps, shape: Shape) -> Steps:
@@ -838,12 +995,16 @@ def _uncut(steps: Steps, shape: Shape) -> Steps:
     total time stays the same.
     """
     result: list[Step] = []
-    start = 0
+    message_start = 0
     cuts = set(shape.cuts)
     for index, step in enumerate(steps):
-        result.insert(start if index in cuts else index, step)
-        if index not in cuts and not isinstance(step, Send):
-            start = index + 1
+        if index in cuts:
+            result.insert(message_start, step)
+            continue
+
+        result.append(step)
+        if not isinstance(step, Send):
+            message_start = len(result)
     return tuple(result)
 
 
@@ -865,8 +1026,14 @@ def _apart(control: Steps) -> Case:
     """Return a case that sends each message of `control` in a segment of its own. The client waits for
     immediate replies as usual, but reads those that the server delays only at the end.
     """
-    slow = [s for at, s in positioned(control) if at and isinstance(s, Receive) and s.delay]
-    return Case((*(CUT if step in slow else step for step in control), *slow))
+    delayed_reads = []
+    for sent_before, step in positioned(control):
+        is_greeting = sent_before == 0
+        if isinstance(step, Receive) and step.delay and not is_greeting:
+            delayed_reads.append(step)
+
+    without_waiting = [CUT if step in delayed_reads else step for step in control]
+    return Case((*without_waiting, *delayed_reads))
 
 
 def _waiting(case: Case, steps: Steps) -> Case:

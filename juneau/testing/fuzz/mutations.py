@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from random import Random
@@ -44,10 +45,42 @@ _SPACED: Final = re.compile(rb"\S+")
 _LINE: Final = re.compile(rb"[^\r\n]+")
 _LINE_END: Final = re.compile(rb"\r?\n|\Z")
 _BINARY: Final = re.compile(rb"[^\t\r\n -~]")
+_DECIMAL_LENGTH: Final = re.compile(
+    rb"""
+    (?<![0-9.]) (?P<size> [1-9][0-9]{0,6} ) (?![0-9.])  # a whole number, and no part of a version or address
+    (?: \r?\n | \W? )                                   # the delimiter after it, if there is one
+    """,
+    re.VERBOSE,
+)
 _HEADER: Final = 16
 """The size in bytes of the header that a binary message is assumed to have. A length field in it may count
 the whole message, or data that does not follow the field directly.
 """
+
+# The kinds of random edits, with their weights. Another order would change the cases of each seed.
+_TEXT_EDITS: Final = {
+    "related word": 2,
+    "any value": 1,
+    "other rest of the line": 1,
+    "new line": 4,
+    "more arguments": 2,
+    "value beside the word": 1,
+    "deletion": 1,
+    "shorter line": 1,
+    "repetition": 1,
+    "other command": 2,
+    "no last argument": 2,
+    "odd token": 1,
+}
+_BINARY_EDITS: Final = {
+    "deletion": 1,
+    "insertion": 1,
+    "repetition": 1,
+    "flipped bit": 1,
+    "extreme integer": 1,
+    "other payload": 3,
+    "related integer": 5,
+}
 
 
 class Edit(NamedTuple):
@@ -66,9 +99,18 @@ class _Length(NamedTuple):
     covers: range
 
     def grown(self, growth: int) -> bytes:
+        """Return the field's bytes for a part that is `growth` bytes longer. A binary length wraps around."""
         size = max(0, len(self.covers) + growth)
+        if self.order is None:
+            return b"%d" % size
+
         width = self.end - self.start
-        return b"%d" % size if self.order is None else (size % 256**width).to_bytes(width, self.order)
+        return (size % 256**width).to_bytes(width, self.order)
+
+    @property
+    def payload_start(self) -> int:
+        """The offset of the first counted byte after the field. A length may also count its own header."""
+        return max(self.end, self.covers.start)
 
 
 def edges(data: bytes) -> list[int]:
@@ -88,40 +130,72 @@ def _lengths(data: bytes) -> list[_Length]:
 
 def _decimal_lengths(data: bytes) -> list[_Length]:
     found = []
-    for number in re.finditer(rb"(?<![0-9.])([1-9][0-9]{0,6})(?![0-9.])(\r?\n|\W?)", data[: 2 * EDGE]):
-        size = int(number[1])
-        after = number.end()
-        for start in (after, len(data) - size):
-            part = data[start : start + size]
-            following = data[start + size : start + size + 1]
-            is_delimited = not (data[start - 1 : start].isalnum() or following.isalnum() or part.isspace())
-            if start >= after and len(part) == size and is_delimited:
-                found.append(_Length(*number.span(1), None, range(start, start + size)))
+    for number in _DECIMAL_LENGTH.finditer(data[: 2 * EDGE]):
+        size = int(number["size"])
+        if number.end() + size > len(data):
+            continue  # fewer bytes follow
+
+        directly_after = range(number.end(), number.end() + size)  # as in the netstring "5:hello,"
+        at_the_end = range(len(data) - size, len(data))  # as with HTTP's Content-Length
+        for part in (directly_after, at_the_end):
+            if _may_be_payload(data, part):
+                found.append(_Length(*number.span("size"), order=None, covers=part))
                 break
     return found
+
+
+def _may_be_payload(data: bytes, part: range) -> bool:
+    """Return whether a part of `data` is more than white space, and has no letter or digit next to it."""
+    byte_before = data[part.start - 1 : part.start]
+    byte_after = data[part.stop : part.stop + 1]
+    if byte_before.isalnum() or byte_after.isalnum():
+        return False
+    return not data[part.start : part.stop].isspace()
 
 
 def _binary_lengths(data: bytes) -> list[_Length]:
     found = []
     taken: set[int] = set()
-    for width in (4, 2, 1):
+    for width in (4, 2, 1):  # the widest first, because the low byte of a length looks like a length too
         for at in range(min(EDGE, len(data) - width)):
+            field = range(at, at + width)
             for order in ("big", "little"):
-                size = int.from_bytes(data[at : at + width], order)
-                after = at + width
-                start = len(data) - size
-                is_rest = start == after or (start == 0 and at < _HEADER) or after < start <= _HEADER
-                is_text = 2 < size < 32 and after + size <= len(data) and data[after : after + size].isalnum()
-                if size and (is_rest or is_text) and taken.isdisjoint(range(at, after)):
-                    taken.update(range(at, after))
-                    first = after if is_text else start
-                    found.append(_Length(at, after, order, range(first, first + size)))
+                size = int.from_bytes(data[field.start : field.stop], order)
+                part = _counted_part(data, field, size)
+                if part is not None and taken.isdisjoint(field):
+                    taken.update(field)
+                    found.append(_Length(field.start, field.stop, order, covers=part))
     return found
 
 
+def _counted_part(data: bytes, field: range, size: int) -> range | None:
+    """Return the offsets of the bytes that a binary field with the value `size` seems to count, or None."""
+    if size == 0:
+        return None
+
+    # A short word follows its length, as a label does in DNS.
+    if 2 < size < 32:
+        word = data[field.stop : field.stop + size]
+        if len(word) == size and word.isalnum():
+            return range(field.stop, field.stop + size)
+
+    # Any other part must reach to the end of the message.
+    start = len(data) - size
+    follows_field = start == field.stop
+    follows_header = field.stop < start <= _HEADER
+    is_whole_message = start == 0 and field.start < _HEADER
+    if follows_field or follows_header or is_whole_message:
+        return range(start, len(data))
+    return None
+
+
 def _covering(data: bytes, edit: Edit) -> list[_Length]:
-    fields = _lengths(data) if len(edit.new) != edit.end - edit.start else []
-    return [f for f in fields if max(f.end, f.covers.start) <= edit.start and edit.end <= f.covers.stop]
+    """Return the length fields that the edit makes wrong, the last first."""
+    if len(edit.new) == edit.end - edit.start:
+        return []
+    return [
+        each for each in _lengths(data) if each.payload_start <= edit.start and edit.end <= each.covers.stop
+    ]
 
 
 def changes_a_length(data: bytes, edit: Edit) -> bool:
@@ -136,6 +210,7 @@ def apply(data: bytes, edit: Edit, *, with_lengths: bool) -> bytes:
     """
     result = data[: edit.start] + edit.new[:_MAX_SIZE] + data[edit.end :]
     if with_lengths:
+        # The last field comes first: a further digit in it moves no earlier field, but counts for that.
         for field in _covering(data, edit):
             result = result[: field.start] + field.grown(len(result) - len(data)) + result[field.end :]
     return result
@@ -193,30 +268,47 @@ class Mutator:
     # Systematic edits
 
     def of_bytes(self, data: bytes) -> Iterator[Edit]:
-        inner: set[int] = set()
+        """Yield edits that replace one word or number by an extreme one, or delete or change one byte."""
+        inside_words: set[int] = set()
         for word in _WORD.finditer(data[: 2 * EDGE]):
-            inner |= set(range(word.start() + 1, word.end() - 1))
-            yield from (Edit(*word.span(), new) for new in (_NUMBERS if word[0].isdigit() else _WORDS))
+            inside_words.update(range(word.start() + 1, word.end() - 1))
+            replacements = _NUMBERS if word[0].isdigit() else _WORDS
+            for new in replacements:
+                yield Edit(*word.span(), new)
+
         for at in edges(data):
-            if at not in inner:
-                yield Edit(at, at + 1, b"")
-                for value in sorted({0, 0xFF, data[at] + 1 & 0xFF, data[at] - 1 & 0xFF} - {data[at]}):
-                    yield Edit(at, at + 1, bytes([value]))
+            if at in inside_words:
+                continue  # the first and the last byte of a word stand for the others
+            yield Edit(at, at + 1, b"")
+
+            old = data[at]
+            values = {0, 255, (old + 1) % 256, (old - 1) % 256}
+            for value in sorted(values - {old}):
+                yield Edit(at, at + 1, bytes([value]))
 
     def of_sizes(self, data: bytes) -> Iterator[Edit]:
+        """Yield edits that make the message, a word or a line too long, or a length field wrong."""
         yield Edit(0, len(data), data[:1] * LONG)
         yield Edit(len(data), len(data), b"A" * LONG)
-        yield Edit(0, 0, (b"A" * LONG + _line_end(data, 0)[0]) * 2)  # the second during error recovery
+        long_line = b"A" * LONG + _line_end(data, 0)[0]
+        yield Edit(0, 0, long_line * 2)  # the second arrives during error recovery
+
         for word in _WORD.finditer(data[: 2 * EDGE]):
-            yield Edit(*word.span(), word[0][-1:] * (5_000 if word[0].isdigit() else LONG))
+            size = 5_000 if word[0].isdigit() else LONG  # `int` refuses more than 4,300 digits
+            yield Edit(*word.span(), word[0][-1:] * size)
+
+        # Repeat a line's last byte until the line, with its line end, is just above a limit of the server.
         for line in islice(_LINE.finditer(data, 0, 2 * EDGE), _NEAREST):
-            end = _line_end(data, line.end()).end()
-            for size in [size for size in self._limits if size > max(64, end - line.start())][:_NEAREST]:
-                yield Edit(line.end(), line.end(), line[0][-1:] * (size - (end - line.start())))
+            line_size = _line_end(data, line.end()).end() - line.start()
+            larger_sizes = [size for size in self._limits if size > max(64, line_size)]
+            for size in larger_sizes[:_NEAREST]:
+                yield Edit(line.end(), line.end(), line[0][-1:] * (size - line_size))
+
+        # Change a length, or remove all or the last of the bytes that it counts.
         for field in _lengths(data):
             for growth in (-1, 1, -len(field.covers), LONG):
                 yield Edit(field.start, field.end, field.grown(growth))
-            yield Edit(max(field.end, field.covers.start), field.covers.stop, b"")
+            yield Edit(field.payload_start, field.covers.stop, b"")
             yield Edit(field.covers.stop - 1, field.covers.stop, b"")
 
     def of_words(self, data: bytes) -> Iterator[Edit]:
@@ -227,18 +319,26 @@ class Mutator:
         argument. In a binary message, each of the first 8 bytes that is not text is also replaced by numbers
         from the server's code.
         """
-        head = data[: 2 * EDGE]
         if _BINARY.search(data[:_HEADER]):  # its words are the numbers in its header
             codes = [number for number in self._dictionary.numbers if 0 < number < 256][: 2 * _NEAREST]
             places = [at for at in range(min(len(data), _HEADER // 2)) if not data[at : at + 2].isalpha()]
             yield from (Edit(at, at + 1, bytes([code])) for at in places for code in codes)
-        for start, end in dict.fromkeys(m.span() for r in (_WORD, _FIELD, _SPACED) for m in r.finditer(head)):
+
+        # Protocols differ in what a word is, so three definitions are tried.
+        spans = []
+        for pattern in (_WORD, _FIELD, _SPACED):
+            spans += [word.span() for word in pattern.finditer(data[: 2 * EDGE])]
+
+        for start, end in dict.fromkeys(spans):
             old = data[start:end]
-            for new in self._siblings(old)[:_NEAREST]:
-                yield Edit(start, end, _cased(new, old))
-                if not data[:start].strip() or data[start - 1] == ord("\n"):
-                    for argument in (b"", b" " + old):
-                        yield Edit(start, _line_end(data, end).start(), _cased(new, old) + argument)
+            begins_a_line = not data[:start].strip() or data[start - 1] == ord("\n")
+            for sibling in self._siblings(old)[:_NEAREST]:
+                new = _cased(sibling, old)
+                yield Edit(start, end, new)
+                if begins_a_line:
+                    line_end = _line_end(data, end).start()
+                    yield Edit(start, line_end, new)
+                    yield Edit(start, line_end, new + b" " + old)
 
     def of_single_words(self, data: bytes) -> Iterator[Edit]:
         """Yield edits that each replace one word of `data` by an unknown word, or by a related one from the
@@ -261,81 +361,94 @@ class Mutator:
         return apply(data, edit, with_lengths=random.random() < 0.8)
 
     def _span(self, data: bytes, *patterns: re.Pattern[bytes]) -> tuple[int, int]:
-        spans = [found.span() for found in self._random.choice(patterns).finditer(data, 0, 2 * EDGE)]
+        """Return the start and end of a random match of one of the patterns, or else of all `data`."""
+        pattern = self._random.choice(patterns)
+        spans = [found.span() for found in pattern.finditer(data, 0, 2 * EDGE)]
         return self._random.choice(spans or [(0, len(data))])
 
     def _text_edit(self, data: bytes) -> Edit:
+        """Choose a word, and return a random edit of it or its line, whose first word is the command."""
         random = self._random
         start, end = self._span(data, _WORD, _FIELD, _SPACED)
         old = data[start:end]
-        line_end = _line_end(data, end).start()
+
         line_start = data.rfind(b"\n", 0, start) + 1
+        line_end = _line_end(data, end).start()
         newline = _line_end(data, end)[0]
-        first = b"".join(_FIELD.findall(data, line_start, line_end)[:1])
-        match random.randrange(19):
-            case 0 | 1:
+        first_word = _FIELD.search(data, line_start, line_end)
+        command = first_word[0] if first_word else b""
+
+        match self._choose(_TEXT_EDITS):
+            case "related word":
                 return Edit(start, end, self._number(old) if old.isdigit() else self._word(old))
-            case 2:
-                return Edit(start, end, self._value(first))
-            case 3:
-                return Edit(start, line_end, self._value(first) + self._arguments(first))
-            case 4 | 5 | 6 | 7:  # a new line, in the place of this one or before it
-                command = self._word(first)
-                line = command + self._arguments(command)
+            case "any value":
+                return Edit(start, end, self._value(command))
+            case "other rest of the line":
+                return Edit(start, line_end, self._value(command) + self._arguments(command))
+            case "new line":  # in the place of this one, or before it
+                new_command = self._word(command)
+                line = new_command + self._arguments(new_command)
                 if random.random() < 0.7:
                     return Edit(line_start, line_end, line)
                 return Edit(line_start, line_start, line + newline)
-            case 8 | 9:
-                return Edit(line_end, line_end, self._arguments(first) or self._value(first))
-            case 10:
+            case "more arguments":
+                return Edit(line_end, line_end, self._arguments(command) or self._value(command))
+            case "value beside the word":
                 at = random.choice((start, end))
-                pair = [self._value(first), random.choice(_SEPARATORS)]
-                return Edit(at, at, b"".join(pair if at == start else reversed(pair)))
-            case 11:
+                value = self._value(command)
+                separator = random.choice(_SEPARATORS)
+                return Edit(at, at, value + separator if at == start else separator + value)
+            case "deletion":
                 return Edit(*self._span(data, _TOKEN, _TOKEN, _SPACED, _LINE), b"")
-            case 12:
+            case "shorter line":
                 return Edit(random.choice((start, end, max(0, start - 1))), line_end, b"")
-            case 13:
-                start, end = self._span(data, _TOKEN)
+            case "repetition":
+                token = self._span(data, _TOKEN)
                 if random.random() < 0.4:
-                    start = line_start
-                    end = line_end + len(newline)
-                return self._repeated(data, start, end)
-            case 14 | 15:  # another command with the same arguments
-                at = data.find(first, line_start)
-                return Edit(at, at + len(first), self._word(first))
-            case 16 | 17:  # without its last argument, which is often optional
-                return Edit(max(line_start, data.rfind(b" ", 0, line_end)), line_end, b"")
-            case _:
+                    return self._repeated(data, line_start, line_end + len(newline))
+                return self._repeated(data, *token)
+            case "other command":
+                at = data.find(command, line_start)
+                return Edit(at, at + len(command), self._word(command))
+            case "no last argument":  # it is often optional
+                last_space = data.rfind(b" ", 0, line_end)
+                return Edit(max(line_start, last_space), line_end, b"")
+            case _:  # an odd token
                 return Edit(*self._span(data, _TOKEN), random.choice(_ODD_WORDS))
 
     def _binary_edit(self, data: bytes) -> Edit:
+        """Take a few bytes for an integer, most often near the start, and return a random edit there."""
         random = self._random
-        at = random.randrange(min(len(data), random.choice((2, _HEADER, EDGE, len(data)))))
+        reach = random.choice((2, _HEADER, EDGE, len(data)))
+        at = random.randrange(min(len(data), reach))
         width = random.choice((1, 1, 1, 1, 2, 2, 4, 8))
         order: Literal["big", "little"] = "big" if random.random() < 0.75 else "little"
         old = int.from_bytes(data[at : at + width], order)
-        match random.randrange(13):
-            case 0:
+
+        match self._choose(_BINARY_EDITS):
+            case "deletion":
                 return Edit(at, random.choice((at + width, len(data))), b"")
-            case 1:
+            case "insertion":
                 at = random.choice((at, len(data)))
                 return Edit(at, at, random.choice((random.randbytes(width), b"\0" * width, self._value())))
-            case 2:
+            case "repetition":
                 return self._repeated(data, at, at + width)
-            case 3:
-                value = old ^ 1 << random.randrange(8 * width)
-            case 4:
-                value = random.choice((-1, -2, 256**width // 2, 256**width // 2 - 1, random.getrandbits(64)))
-            case 5 | 6 | 7 if _lengths(data):  # other contents
+            case "flipped bit":
+                value = old ^ (1 << random.randrange(8 * width))
+            case "extreme integer":
+                sign_bit = 256**width // 2
+                value = random.choice((-1, -2, sign_bit, sign_bit - 1, random.getrandbits(64)))
+            case "other payload" if _lengths(data):
                 field = random.choice(_lengths(data))
-                new = random.choice(
-                    (self._dictionary.draw(random), random.randbytes(width), b"A" * self._size())
-                )
-                return Edit(max(field.end, field.covers.start), field.covers.stop, new)
-            case _:
+                payloads = self._dictionary.draw(random), random.randbytes(width), b"A" * self._size()
+                return Edit(field.payload_start, field.covers.stop, random.choice(payloads))
+            case _:  # a related integer
                 value = self._integer(old)
         return Edit(at, at + width, (value % 256**width).to_bytes(width, order))
+
+    def _choose(self, weights: dict[str, int]) -> str:
+        """Return a random name of `weights`. One with twice the weight is twice as likely."""
+        return self._random.choice(list(Counter(weights).elements()))
 
     def _repeated(self, data: bytes, start: int, end: int) -> Edit:
         """Return an edit that repeats `data[start:end]` a random number of times. That is at most
@@ -344,10 +457,13 @@ class Mutator:
         return Edit(start, end, data[start:end] * min(self._count(), _MAX_REPEATS))
 
     def _word(self, old: bytes) -> bytes:
-        siblings = self._siblings(old[:EDGE])
+        """Return a random word of the server's code, mostly one that is related to `old`."""
         random = self._random
+        siblings = self._siblings(old[:EDGE])
         if siblings and random.random() < 0.85:
-            return _cased(random.choice(siblings[: random.choice((_NEAREST, _NEAREST, len(siblings)))]), old)
+            count = random.choice((_NEAREST, _NEAREST, len(siblings)))
+            return _cased(random.choice(siblings[:count]), old)
+
         new = self._dictionary.draw(random)
         return _cased(new, old) if random.random() < 0.5 else new
 
@@ -377,10 +493,16 @@ class Mutator:
         return b"".join(separator + value for value in values)
 
     def _integer(self, old: int) -> int:
+        """Return a random integer at or near 0, `old`, a number in the server's code, or a type's limit."""
         random = self._random
-        known = random.choice(self._dictionary.numbers[: random.choice((_NEAREST, None))] or [0])
-        near = random.choice((0, 0, old, known, known, 1 << random.choice((7, 8, 15, 16, 31, 32, 63, 64))))
-        return near + random.choice((0, 0, 0, 1, -1, random.randrange(16)))
+        numbers = self._dictionary.numbers
+        count = random.choice((_NEAREST, len(numbers)))
+        in_code = random.choice(numbers[:count] or [0])
+        type_limit = 1 << random.choice((7, 8, 15, 16, 31, 32, 63, 64))
+
+        base = random.choice((0, 0, old, in_code, in_code, type_limit))
+        distance = random.choice((0, 0, 0, 1, -1, random.randrange(16)))
+        return base + distance
 
     def _number(self, old: bytes) -> bytes:
         if self._random.random() < 0.25:

@@ -11,13 +11,14 @@ import functools
 import inspect
 import os
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import IO, Any, Final
 
 from juneau.netstack.types import MILLISECOND, SECOND
 from juneau.testing.fuzz import process, unobservable
-from juneau.testing.fuzz.outcome import Outcome
+from juneau.testing.fuzz.outcome import Outcome, Recording
 from juneau.testing.fuzz.run import Case, Conditions, run
 from juneau.testing.fuzz.session import Steps, messages, positioned
 from juneau.testing.fuzz.target import FuzzError, Target, load_server
@@ -81,21 +82,29 @@ def record_drawn(
     """
     steps = _steps(given, tls=tls)
     if any(isinstance(step, Receive) for step in steps):
-        return steps, perform(steps)
+        return steps, perform(steps)  # the strategy says itself when to wait
+
     if given and all(isinstance(each, bytes | Send) for each in given):
         outcome = _with_waits(perform, _steps(given, tls=False), tls=tls)
         recorded = outcome.recording.steps or ()
     else:
+        # The steps have their own timing, so the client waits only at the end, for all replies.
         outcome = perform((*steps, _WAIT))
         waits = [step for step in outcome.recording.steps or () if isinstance(step, Receive)]
         recorded = steps
         if waits:
-            recorded += (Receive(len(outcome.observed.replies[0].data), waits[-1].delay),)
+            recorded += (Receive(_reply_size(outcome), waits[-1].delay),)
+
     if not outcome.observed.replies:  # the server hangs, or its process has ended
         return (*steps, Receive()), outcome
-    size = outcome.observed.replies[0].sent_while_open
-    kept = (step for at, step in positioned(recorded) if at < size or isinstance(step, Receive | Shutdown))
-    return tuple(kept), outcome
+
+    # A drawn message may make the server close. What is sent after that is no part of the session.
+    sent_while_open = outcome.observed.replies[0].sent_while_open
+    session = []
+    for sent_before, step in positioned(recorded):
+        if sent_before < sent_while_open or isinstance(step, Receive | Shutdown):
+            session.append(step)
+    return tuple(session), outcome
 
 
 def _steps(given: Sequence[bytes | Step], *, tls: bool) -> Steps:
@@ -110,31 +119,60 @@ def _with_waits(perform: Callable[[Steps], Outcome], sends: Steps, *, tls: bool)
     If a message has no reply, a long wait for one may time the client out. Then other ways to send the
     messages are tried, and the one with the longest reply counts.
     """
-    opening = _steps([Pause(200 * MILLISECOND)], tls=tls)
-    brief = Pause(50 * MILLISECOND)
-    outcome = perform((*opening, *(each for step in sends for each in (step, _WAIT))))
-    if not outcome.observed.replies:
-        return outcome
-    sizes = outcome.observed.replies[0].sizes[len(opening) - 1 :: 2]
-    lacks_a_reply = len(set(sizes)) < len(sizes)
-    attempts: list[Steps] = []
-    if lacks_a_reply and not outcome.recording.udp:
-        quick = (*opening, *(each for step in sends for each in (step, brief)), _WAIT)
-        attempts = [quick, (*quick[:-1], Shutdown(), _WAIT)]
-    elif lacks_a_reply and outcome.recording.has_other_port:  # that port may only send
-        attempts = [tuple(each for step in sends for each in (Reconnect(), step, _WAIT))[1:]]
-    for other in map(perform, attempts):
-        replies = other.observed.replies
-        if replies and len(replies[0].data) > len(outcome.observed.replies[0].data):
-            outcome = other
-    recording = outcome.recording
+    opening = _steps([Pause(200 * MILLISECOND)], tls=tls)  # the pause is for a greeting
+    best = perform((*opening, *_each_followed_by(_WAIT, sends)))
+    if not best.observed.replies:  # the server hangs, or its process has ended
+        return best
+
+    # `sizes` has the bytes received so far after each step, and a message has two steps: its Send and a wait.
+    sizes = best.observed.replies[0].sizes
+    after_opening_and_waits = sizes[len(opening) - 1 :: 2]
+    lacks_a_reply = any(before == after for before, after in pairwise(after_opening_and_waits))
+    if lacks_a_reply:
+        for steps in _other_ways_to_send(opening, sends, best.recording):
+            outcome = perform(steps)
+            if _reply_size(outcome) > _reply_size(best):
+                best = outcome
+
+    # The pauses have served only to find the replies.
+    recording = best.recording
     recording.steps = tuple(step for step in recording.steps or () if not isinstance(step, Pause))
-    return outcome
+    return best
+
+
+def _other_ways_to_send(opening: Steps, sends: Steps, recording: Recording) -> Iterator[Steps]:
+    """Yield sessions that may get more replies than one that waits long after each message."""
+    if not recording.udp:
+        quick = (*opening, *_each_followed_by(Pause(50 * MILLISECOND), sends))
+        yield (*quick, _WAIT)
+        yield (*quick, Shutdown(), _WAIT)  # for a server that reads until the end of the stream
+    elif recording.has_other_port:
+        # The client follows the server to the port of its reply, but that port may only send. A new socket
+        # for each message sends to the first port again.
+        steps: list[Step] = [sends[0], _WAIT]
+        for send in sends[1:]:
+            steps += [Reconnect(), send, _WAIT]
+        yield tuple(steps)
+
+
+def _each_followed_by(wait: Step, sends: Steps) -> Iterator[Step]:
+    for send in sends:
+        yield send
+        yield wait
+
+
+def _reply_size(outcome: Outcome) -> int:
+    replies = outcome.observed.replies
+    return len(replies[0].data) if replies else 0
 
 
 def _record(
     target: Target, steps: Steps | None, failure_of: Callable[[Outcome], str]
 ) -> tuple[Target, Outcome]:
+    """Run `steps`, or with None the user's client. Return the outcome after the completed target: with the
+    server's port and protocol, and as a service if it works only so.
+    """
+
     def plain(server: Any) -> Outcome:
         start = functools.partial(run, replace(target, server=server), Case(steps))
         return with_imports(start, failure_of)
@@ -150,6 +188,7 @@ def _record(
             outcome = plain(server)
         except FuzzError:
             raise error from None
+
     recording = outcome.recording
     has_other_port = target.has_other_port or recording.has_other_port
     target = replace(
@@ -185,41 +224,50 @@ def with_imports(
     Each forked run would otherwise import them again. Return the outcome. Raise FuzzError if the run crashes
     or hangs, or if `failure_of(outcome)` returns a reason.
     """
-
-    def why_session_fails(outcome: Outcome) -> str:
-        if outcome.crash:
-            return outcome.crash
-        if outcome.hang:
-            return f"It hangs:\n{outcome.hang}"
-        return failure_of(outcome)
-
-    def plain(*preload: str) -> Outcome:
-        with tempfile.TemporaryFile() as output, process.shims_installed():
-            outcome = start(Conditions(records=True, preload=preload), output)
-            output.seek(0)
-            printed = output.read()[-_OUTPUT_CHARS:].decode(errors="replace").strip()
-        failure = outcome.failure
-        if not failure:
-            why = why_session_fails(outcome)
-            if not why:
-                return outcome
-            failure = f"the plain session fails:\n{why}"
-        if os.strerror(errno.EBADF) in failure:
-            failure += _CREATED_AT_IMPORT
-        if printed:
-            failure += f"\nOutput:\n{printed}"
-        raise FuzzError(failure)
-
     reason = unobservable.monkey_patched()
     if reason:
         raise FuzzError(reason)
-    outcome = plain()
+
+    outcome = _run_plain(start, failure_of)
     imported = outcome.recording.imported
     if not imported:
         return outcome
+
+    # An import cannot be undone, so try them in a fork first: some work only in the program's order.
     try:
-        plain(*imported)
-    except FuzzError:  # some work only in the program's order
+        _run_plain(start, failure_of, preload=tuple(imported))
+    except FuzzError:
         return outcome
+
+    # Record the session again, as all further runs will see it.
     process.preload(imported)
-    return plain()
+    return _run_plain(start, failure_of)
+
+
+def _run_plain(
+    start: Callable[[Conditions, IO[bytes]], Outcome],
+    failure_of: Callable[[Outcome], str],
+    preload: tuple[str, ...] = (),
+) -> Outcome:
+    """Run the ordinary session once. If it fails, raise FuzzError with the end of the program's output."""
+    with tempfile.TemporaryFile() as output, process.shims_installed():
+        outcome = start(Conditions(records=True, preload=preload), output)
+        output.seek(0)
+        printed = output.read()[-_OUTPUT_CHARS:].decode(errors="replace").strip()
+
+    if outcome.failure:
+        failure = outcome.failure
+    elif outcome.crash:
+        failure = f"the plain session fails:\n{outcome.crash}"
+    elif outcome.hang:
+        failure = f"the plain session fails:\nIt hangs:\n{outcome.hang}"
+    elif reason := failure_of(outcome):
+        failure = f"the plain session fails:\n{reason}"
+    else:
+        return outcome
+
+    if os.strerror(errno.EBADF) in failure:
+        failure += _CREATED_AT_IMPORT
+    if printed:
+        failure += f"\nOutput:\n{printed}"
+    raise FuzzError(failure)

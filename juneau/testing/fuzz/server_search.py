@@ -167,25 +167,33 @@ class ServerSearch(Search[Case]):
     def _explore(self, settings: hypothesis.settings, seed: int | None) -> None:
         self._check_plain()
         cases = self._add_families(seed)
-        budget_s = self._budget_s
-        self._take_systematic_turns(SYSTEMATIC_SHARE * budget_s)
-        left_s = budget_s - min(self._spent(), SYSTEMATIC_SHARE * budget_s)
+
+        systematic_s = SYSTEMATIC_SHARE * self._budget_s
+        self._take_systematic_turns(systematic_s)
+
+        # Hypothesis gets its share even if the systematic cases have overrun theirs.
+        left_s = self._budget_s - min(self._spent(), systematic_s)
         strategy = cases.strategy()
         until_s = self._spent() + DRAWN_SHARE * left_s
         self._run_hypothesis(lambda data: (None, data.draw(strategy)), until_s, settings, seed)
-        self._take_turns(budget_s, also_endless=True)
+
+        self._take_turns(self._budget_s, also_endless=True)
 
     def _add_families(self, seed: int | None) -> Cases:
         session = self.session
         cases = Cases(session, seed or 0, self.program, pipelines=self.judge.accepts_pipelining())
-        families = cases.families()
-        families[1:1] = self._families_of_checks()
+        general = cases.families()
+        families = [*general[:1], *self._families_of_checks(), *general[1:]]
         if session.messages:
             families.append(cases.endless())
+
+        # Steps can cut neither a TLS record nor what the user's own client sends. Only the link can.
         has_tls = any(isinstance(step, StartTls) for step in session.steps)
         if (has_tls or not self.judge.repeats) and not session.udp:
             families.insert(0, on_the_link(self.plain.steps, self._packets))
-        if len(session.data) + session.reply_size >= NEXT_BYTES:
+
+        is_large = len(session.data) + session.reply_size >= NEXT_BYTES
+        if is_large:
             families = [family._replace(may_batch=False) for family in families]
         self._add(families)
         return cases
@@ -210,23 +218,32 @@ class ServerSearch(Search[Case]):
         self._announce()
 
     def _check_plain(self) -> None:
-        has_crashed = False
+        """Report the problems of the plain session, and add each to `judge.usual`, which reveals the next.
+
+        Raise Stop or FuzzError if the server hangs or ends, because no other case could then be judged.
+        """
+        has_uncaught_exception = False
         while problem := self._verdict(self.plain):
             if problem.check == "next-client" and self.judge.allow_rejected_replays():
-                continue
-            if problem.check == "next-client" and has_crashed:
+                continue  # judge it again, now with that excuse
+
+            if problem.check == "next-client" and has_uncaught_exception:
                 self.report.notes.append("After the plain session's exception, no next client is served.")
             elif not self._examine(self.plain, problem):
-                return
+                return  # a second run has not confirmed it
+
             if problem.check == "hangs" or problem.origin == "crash":
                 if problem.check in self.judge.skip or self._accepted.covers(problem.key):
+                    # Without a finding, the search would seem to have passed.
                     raise FuzzError(
                         f"the plain session has an accepted bug that hides all others: {problem.summary}"
                     )
                 self.report.notes.append("The plain session has this bug, which would hide all others.")
                 raise Stop
+
             self.judge.usual.add(problem.key)
-            has_crashed |= problem.check == "exceptions" and problem.evidence.is_uncaught
+            if problem.check == "exceptions" and problem.evidence.is_uncaught:
+                has_uncaught_exception = True
 
     def _run_hypothesis(
         self, draw: _Draw, until_s: float, settings: hypothesis.settings, seed: int | None
@@ -241,14 +258,20 @@ class ServerSearch(Search[Case]):
         phases = [phase for phase in settings.phases if phase is not Phase.explain]
         verdicts: dict[tuple[Any, Case], Problem | None] = {}
         with contextlib.suppress(Stop):
-            while {Phase.reuse, Phase.generate} & set(phases):
+            while Phase.reuse in phases or Phase.generate in phases:
                 self._check_limits()
-                failing = self._failing_examples(
-                    draw, hypothesis.settings(settings, phases=phases), seed, verdicts
-                )
-                if not failing or not (self._examine_drawn(*failing[-1]) or self._examine_drawn(*failing[0])):
+                with_phases = hypothesis.settings(settings, phases=phases)
+                failing = self._failing_examples(draw, with_phases, seed, verdicts)
+                if not failing:
+                    break
+
+                # Only the first example was confirmed, so the smallest may not fail again.
+                first, smallest = failing[0], failing[-1]
+                if not self._examine_drawn(*smallest) and not self._examine_drawn(*first):
                     break
                 phases = [phase for phase in phases if phase is not Phase.reuse]
+
+        # If the budget has stopped Hypothesis, the report says how many examples were planned.
         if self._spent() > self._deadline and _DRAWN in self.report.tried:
             count = self.report.tried[_DRAWN][0]
             self.report.tried[_DRAWN] = count, max(count, settings.max_examples)
@@ -267,19 +290,20 @@ class ServerSearch(Search[Case]):
         or None, of each example across calls.
         """
         failing: list[tuple[Any, Case, Problem]] = []
-        errors: list[FuzzError] = []
-        found_at = 0.0
+        errors: list[FuzzError] = []  # raised afterwards, or Hypothesis would shrink them as failures
+        found_at = 0.0  # the CPU time at the first failure
 
         def verdict(case: Case) -> Problem | None:
-            if failing:
-                if process.cpu_time() > found_at + self.shrink_s:
-                    raise Stop
-                return self.judge.verdict(case)
-            problem = self._try(case, _DRAWN)
-            if problem is not None:
-                problem = self._confirm(case, problem)
-            return None if problem is None or self._is_accepted(case, problem) else problem
+            if not failing:
+                return self._confirmed_problem(case)
 
+            # Hypothesis is shrinking, which has a time limit of its own.
+            if process.cpu_time() > found_at + self.shrink_s:
+                raise Stop
+            return self.judge.verdict(case)
+
+        # The test that Hypothesis runs. An example is a context and a case. After the first failure, only
+        # examples with the same problem fail, so that shrinking does not slip to another bug.
         # Its source is part of the key in Hypothesis' database: after a change, extend `stored_examples`.
         def attempt(data: st.DataObject) -> None:
             nonlocal found_at
@@ -297,16 +321,42 @@ class ServerSearch(Search[Case]):
                 failing.append((*example, problem))
                 raise _Failing
 
+        self._run_as_test(attempt, settings, seed)
+        if errors:
+            raise errors[0]
+
+        if failing:  # shrinking does not count against the budget
+            self._examining_s += process.cpu_time() - found_at
+        return failing
+
+    def _confirmed_problem(self, case: Case) -> Problem | None:
+        """Try a drawn case. Return its problem if a second run confirms it, and it is not accepted."""
+        suspected = self._try(case, _DRAWN)
+        if suspected is None:
+            return None
+
+        problem = self._confirm(case, suspected)
+        if problem is None or self._is_accepted(case, problem):
+            return None
+        return problem
+
+    def _run_as_test(
+        self, attempt: Callable[[st.DataObject], None], settings: hypothesis.settings, seed: int | None
+    ) -> None:
+        """Let Hypothesis call `attempt`, and shrink and store an example for which it raises `_Failing`."""
         # The key in Hypothesis' database, which its pytest plugin sets likewise for parametrized tests.
         attempt._hypothesis_internal_add_digest = self._database_key().encode()  # type: ignore[attr-defined]
         if settings.database is not None and Phase.reuse in settings.phases:
             self._migrate_examples(settings.database, function_digest(attempt))
+
+        # An example starts a server, which is too slow for the deadline and the health checks.
         health_checks = list(hypothesis.HealthCheck)
         settings = hypothesis.settings(
             settings, deadline=None, suppress_health_check=health_checks, report_multiple_bugs=False
         )
         test: Any = settings(hypothesis.given(st.data())(attempt))
         test._hypothesis_internal_use_seed = seed  # `hypothesis.seed` would turn the database off
+
         # Hypothesis takes each exception for the test's failure, and would print how to reproduce it.
         is_verbose = settings.verbosity in (hypothesis.Verbosity.verbose, hypothesis.Verbosity.debug)
         with (
@@ -314,11 +364,6 @@ class ServerSearch(Search[Case]):
             contextlib.suppress(_Failing, Stop, Flaky, Unsatisfiable, unittest.SkipTest),
         ):
             test()
-        if errors:
-            raise errors[0]
-        if failing:
-            self._examining_s += process.cpu_time() - found_at
-        return failing
 
     def _migrate_examples(self, database: ExampleDatabase, key: bytes) -> None:
         stored_examples.migrate(database, str(self._arguments["server"]), len(self.session.data), key)
@@ -351,6 +396,8 @@ class ServerSearch(Search[Case]):
 
     def _is_accepted(self, case: Case, problem: Problem) -> bool:
         is_accepted = super()._is_accepted(case, problem)
+
+        # One short read has several symptoms, and the id of any of them accepts them all.
         if self._accepted.reasons:
             for read, symptoms in self._short_reads_with(case, problem):
                 if any(map(self._accepted.covers, symptoms)):
@@ -360,6 +407,8 @@ class ServerSearch(Search[Case]):
 
     def _report(self, cases: list[Case], suspected: Problem) -> bool:
         is_reported = super()._report(cases, suspected)
+
+        # Finding the other symptoms of a short read costs runs, and helps only if the search goes on.
         goes_on = bool(self.report.tried) and len(self.report.findings) != self.max_findings
         if is_reported and goes_on:
             for read, symptoms in self._short_reads_with(cases[0], suspected):
@@ -396,14 +445,17 @@ class ServerSearch(Search[Case]):
         shrink(case, self.session, fails)
 
     def _replay_arguments(self, case: Case, problem: Problem) -> tuple[script.Arguments, dict[str, Any]]:
+        """Return the arguments of the `replay` that repeats a finding, and separately its lists of steps."""
         arguments = dict(self._arguments)
         if self.judge.repeats:
-            arguments.pop("client", None)
+            arguments.pop("client", None)  # the recorded session replaces it
+
         skip = set(self.judge.skip)
         if self.judge.rejects_replays and problem.check != "next-client":
             skip.add("next-client")
         if skip:
             arguments["skip"] = repr(sorted(skip))
+
         for key, usual in Case._field_defaults.items():
             if getattr(case, key) != usual and key != "other_steps":
                 arguments[key] = script.code_of(getattr(case, key))
@@ -416,11 +468,15 @@ class ServerSearch(Search[Case]):
         return arguments, lists
 
     def _is_effect(self, shortest: Case, problem: Problem) -> bool:
+        """Return whether an exception only follows from a known one, which the same case raises earlier."""
         if problem.check != "exceptions" or problem.evidence is None:
             return False
+
         for raised in self.judge.observe(shortest).observed.raised:
             if raised.origin == problem.evidence.origin:
                 return False
+
+            # An exception of the plain session is in every case, so it explains nothing.
             earlier = problem_of(raised, is_valid=False)
             if earlier.is_among(self.judge.known) and not earlier.is_among(self.judge.usual):
                 return True

@@ -132,19 +132,28 @@ class CallsJudge:
         self._controls: dict[tuple[Faults, float], list[Result]] = {}
         self._traces: dict[Faults, Trace] = {}
         self._requests: dict[int, tuple[dict[bytes, int], int]] = {}
+
         self.count = 1 + max(each.function for each in plain.results)
+        """The number of call functions. So it is also the number of the first call of the second round."""
         self.plain = {each.call: each for each in plain.results}
-        self.expected = [_Expected(self.plain[self.count + n].value or "") for n in range(self.count)]
-        for function, expected in enumerate(self.expected):
+        """The results of two rounds without faults, by the call's number. Call -1 makes the client."""
+
+        self.expected: list[_Expected] = []
+        for function in range(self.count):
+            # The second round is the example, because only the first finds the server without stored data.
+            expected = _Expected(self.plain[self.count + function].value or "")
             expected.values.add(self.plain[function].value or "")
+            self.expected.append(expected)
         self._learn_what_varies(seed=0)
         self._learn_what_varies(seed=1, other_date=True)
-        refused = self._control(CallFault(self.count, "refuse"))[-self.count :]
-        self.failure_values = [
-            {each.value for each in refused if each.function == function and each.call > self.count}
-            - self.expected[function].values
-            for function in range(self.count)
-        ]
+
+        self.failure_values = [self._failure_values_of(function) for function in range(self.count)]
+
+    def _failure_values_of(self, function: int) -> set[str | None]:
+        """Return the values with which a function reports that the server refuses connections."""
+        last_round = self._control(CallFault(self.count, "refuse"))[-self.count :]
+        values = {each.value for each in last_round if each.function == function and each.call > self.count}
+        return values - self.expected[function].values
 
     def _run(
         self, faults: Faults, hang_s: float = HANG_S, *batch: Faults, rest_s: float = REST_S, **changes: Any
@@ -173,10 +182,13 @@ class CallsJudge:
         return self._run(case, HANG_S + 10 * self._cpu_s, profiles=True).program
 
     def screen(self, cases: Sequence[Faults]) -> dict[Faults, bool]:
+        """Run these cases in one process, and return for each that was reached whether it is suspicious."""
         first = self._run(cases[0], self._suspicious_s, *cases[1:])
         if not first.cpu_s:  # the process has died, at any case
             return dict.fromkeys(cases, True)
-        problems = {c: self.verdict(c, o) for c, o in zip(cases, [first, *first.batch], strict=False)}
+
+        outcomes = zip(cases, [first, *first.batch], strict=False)
+        problems = {case: self.verdict(case, outcome) for case, outcome in outcomes}
         return {case: bool(problem and is_new(self, case, problem)) for case, problem in problems.items()}
 
     def verdict(self, case: Faults, outcome: Outcome | None = None) -> Problem | None:
@@ -224,20 +236,30 @@ class CallsJudge:
             self.known.add(problem.symptom.key)
 
     def place(self, case: Faults, problem: Problem) -> str:
-        if (
-            problem.evidence is None
-            or problem.symptom
-            or problem.check in ("exceptions", "reconnects", "short-send")
-        ):
-            return ""
+        """Return the part of a finding's id that names the client's code in which the fault has struck.
+
+        It is "" if the problem needs no place, and `COMBINED` if the case strikes in several.
+        """
+        if problem.evidence is None or problem.check == "reconnects":
+            return ""  # it belongs to no single call
+        if problem.symptom or problem.check in ("exceptions", "short-send"):
+            return ""  # its origin names a place already
         if len(case) != 1 or case[0].kind == "trickle":
             return COMBINED
+
+        # A trace ends where its fault strikes. For a fault in a reply, a harmless cut shows that place.
         [fault] = case
         if fault.kind.startswith("cancel-"):
-            return self._trace(CallFault(fault.call, fault.kind, fault.at)).of_exchange()
-        if problem.check == "segmentation" or problem.origin == "own-call:network":
-            return self._trace(CallFault(fault.call, "cut", fault.at)).of_parser(self._trace())
-        return self._trace(CallFault(fault.call, "cut")).of_exchange()
+            until_cancellation = self._trace(CallFault(fault.call, fault.kind, fault.at))
+            return until_cancellation.of_exchange()
+
+        misreads_partial_reply = problem.check == "segmentation" or problem.origin == "own-call:network"
+        if misreads_partial_reply:
+            until_offset = self._trace(CallFault(fault.call, "cut", fault.at))
+            return until_offset.of_parser(self._trace())
+
+        until_reply = self._trace(CallFault(fault.call, "cut"))
+        return until_reply.of_exchange()
 
     def _trace(self, *faults: CallFault) -> Trace:
         if faults not in self._traces:
@@ -245,15 +267,23 @@ class CallsJudge:
         return self._traces[faults]
 
     def allows_concurrent_calls(self) -> bool:
-        controls = [CallFault(call, "none", beside="after") for call in range(self.count + 1)]
-        outcomes = (self._run((each,), self._suspicious_s) for each in controls)
-        return all(not each.hang and all(map(self._is_plain, each.results)) for each in outcomes)
+        """Return whether each function returns its usual result while the next one runs too."""
+        for call in range(self.count + 1):
+            outcome = self._run((CallFault(call, "none", beside="after"),), self._suspicious_s)
+            if outcome.hang or not all(map(self._is_plain, outcome.results)):
+                return False
+        return True
 
     @functools.cached_property
     def _reconnects(self) -> bool:
-        faults = CallFault(self.count, "reset"), CallFault(self.count, "end")
-        runs = (self._control(fault, rest_s=rest_s) for rest_s in (REST_S, PATIENCE_S) for fault in faults)
-        return any(self._is_plain(each) for results in runs for each in results if each.call > self.count)
+        """Whether any call succeeds after a connection was reset or closed, if only after a long rest."""
+        for rest_s in (REST_S, PATIENCE_S):
+            for kind in ("reset", "end"):
+                fault = CallFault(self.count, kind)
+                results = self._control(fault, rest_s=rest_s)
+                if any(self._is_plain(each) for each in results if each.call > fault.call):
+                    return True
+        return False
 
     def _survives(self, rest_s: float) -> bool:
         """Return whether all calls succeed in a run without faults that rests `rest_s` seconds before its
@@ -271,6 +301,7 @@ class CallsJudge:
         return result.value is None or result.value in self.failure_values[result.function]
 
     def _problems(self, case: Faults, outcome: Outcome) -> Iterator[Problem]:
+        """Yield the problems of a case, causes before effects."""
         if outcome.hang:
             origin = function_at(*outcome.hang_place) if outcome.hang_place else "loop"
             summary = "a call is in an endless loop or a busy wait"
@@ -279,6 +310,8 @@ class CallsJudge:
             self.server_failures += 1
         if outcome.hang or outcome.crash:
             return
+
+        # These faults leave the replies alone, and have checks of their own.
         results = outcome.results
         if any(fault.kind == "short-send" for fault in case):
             yield from self._after_short_sends(case, results)
@@ -286,13 +319,18 @@ class CallsJudge:
         if all(fault.kind == "idle" for fault in case):
             yield from self._after_idle_time(case, results)
             return
+
+        # If the rest before the last round makes calls fail even without a fault, that round shows nothing.
         if not self._survives(REST_S):
             last_round = max(fault.call for fault in case) + 1 + self.count
             results = [each for each in results if each.call < last_round]
+
+        # A damaged reply excuses most wrong results.
         damages = [fault for fault in case if fault.kind in DAMAGES]
         if damages:
             yield from self._after_damage(case, damages[0], results)
             return
+
         yield from self._of_results(case, results)
         yield from self._unusable(case, results)
         if len(case) == 1 and case[0].kind in DROPS:
@@ -312,18 +350,31 @@ class CallsJudge:
             yield problem_of_send(unfinished[0], self._both(wrong[0]))._replace(evidence=wrong[0])
 
     def _after_idle_time(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
+        """Yield the problems of a case in which the client was only left unused for a while."""
+        if not case:
+            return
+
         for result in results:
-            if result.is_dropped or not case:
-                return
+            if result.is_dropped:
+                return  # the server has closed an idle connection, so a call may fail
             if self._has_failed(result) and not self._is_plain(result):
-                # The server may have answered that a session or a key has expired.
-                is_other_size = result.size not in (0, self._usual(result).size)
-                is_other_reply = is_other_size and result.connected_s is None
-                if not (is_other_reply or (result.value is not None and result.size)):
+                if not self._may_have_expired(result):
                     summary = "a call fails after idle time, although the server has kept the connection open"
                     yield Problem("idle", "", summary, self._both(result), evidence=result)
                 return
+
         yield from self._of_later_calls(case, results)
+
+    def _may_have_expired(self, failed: Result) -> bool:
+        """Return whether the server may have answered a failed call that a session or a key has expired."""
+        if not failed.size:
+            return False  # it has not answered at all
+        if failed.value is not None:
+            return True  # a value that reports a failure may also stand for a missing key
+
+        # On a new connection, a greeting would change the size too.
+        is_old_connection = failed.connected_s is None
+        return is_old_connection and failed.size != self._usual(failed).size
 
     def _after_drop(self, fault: CallFault, results: list[Result]) -> Iterator[Problem]:
         """Yield a problem if more than `allowed_failures` calls fail after the server has ended the idle
@@ -340,7 +391,8 @@ class CallsJudge:
             rested = self._control(fault, rest_s=PATIENCE_S)
             if len(self._failed_after(fault, rested)) <= allowed:
                 return
-        result = failed[allowed]
+
+        result = failed[allowed]  # the first that is one too many
         summary = "more than one call fails"
         problem = _problem((fault,), result, "idle", "", summary, self._both(result))
         if fault.kind != "restart" and self._reconnects_by_itself(fault):
@@ -384,25 +436,37 @@ class CallsJudge:
         A wrong result is no problem as long as the client cannot know that the reply is wrong.
         """
         for result in results:
-            if result.waits_at and " in sleep\n" not in result.waits_at:  # a mutated number may ask for that
+            is_sleeping = " in sleep\n" in result.waits_at  # a mutated number may ask for that
+            if result.waits_at and not is_sleeping:
                 yield _problem(case, result, "hangs", "", "a call hangs", self._both(result))
-        later = [each for each in results if fault.call <= each.call <= fault.call + self.count]
-        if len(later) <= self.count or any(each.waits_at for each in results):
+
+        # The other checks need the damaged call and a whole round after it.
+        since_damage = [each for each in results if fault.call <= each.call <= fault.call + self.count]
+        if len(since_damage) <= self.count or any(each.waits_at for each in results):
             return
-        yield from self._ended_reader(case, later)
-        noticed = next((each for each in later if self._has_failed(each)), None)
-        if noticed is not None and self._has_noticed(fault, noticed):
-            yield from self._after_noticing(case, noticed, [e for e in later if e.call > noticed.call])
-        closed = self._control(CallFault(fault.call + 1, "idle-end", 100))
-        if self._is_plain(closed[-1]):
+        yield from self._ended_reader(case, since_damage)
+
+        first_failed = next((each for each in since_damage if self._has_failed(each)), None)
+        if first_failed is not None and self._has_noticed(fault, first_failed):
+            later = [each for each in since_damage if each.call > first_failed.call]
+            yield from self._after_noticing(case, first_failed, later)
+
+        # After damage, the relay closes all connections before the last round. So the damage is to blame for
+        # failures in that round only if the client recovers from such a close alone.
+        after_close = self._control(CallFault(fault.call + 1, "idle-end", at=100))
+        if self._is_plain(after_close[-1]):
             yield from self._unusable(case, results)
 
     def _ended_reader(self, case: Faults, later: list[Result]) -> Iterator[Problem]:
-        lasting = frozenset.intersection(*(self.plain[self.count + n].background for n in range(self.count)))
+        """Yield a problem if calls time out because the task or thread that reads their replies has ended."""
+        second_round = [self.plain[self.count + function] for function in range(self.count)]
+        always_running = frozenset.intersection(*(each.background for each in second_round))
         last = later[-1]
-        ended = sorted(lasting - last.background)
-        is_left_open = last.size and last.ended_s is None and last.connected_s is None
-        if ended and is_left_open and self._has_failed(last) and self._has_timed_out(last, last.seconds):
+        ended = sorted(always_running - last.background)
+        if not ended or not _is_answered_on_old_connection(last):
+            return
+
+        if self._has_failed(last) and self._has_timed_out(last, last.seconds):
             details = f"The {ended[0]} has ended, but its connection is still used.\n{self._both(last)}"
             problem = _problem(case, last, "hangs", "reader", "the client stops reading", details)
             yield problem._replace(same_cause=(("hangs", "damage"),))
@@ -413,16 +477,24 @@ class CallsJudge:
         A mutation may also yield a well-formed error reply, or a value that only the caller rejects.
         """
         raised = result.error
-        if not isinstance(raised, Raised) or raised.is_expected or result.ended_s is not None:
+        if not isinstance(raised, Raised):
             return False
+        if raised.is_expected or result.ended_s is not None:
+            return False  # it has noticed only a timeout, or the end of its connection
         if self._is_callers(raised, result):
             return False
         if not raised.is_deliberate:
-            return fault.kind == "mutate"
-        garbage = CallFault(fault.call, "mutate", data=_GARBAGE)
-        errors = [each.error for each in self._control(garbage) if each.call == fault.call]
-        own = [each.kind for each in errors if isinstance(each, Raised) and not each.is_expected]
-        return fault.kind != "mutate" or not own or raised.kind in own
+            return fault.kind == "mutate"  # only a mutation makes a reply malformed
+
+        # A client also raises on purpose for an error reply. Garbage shows what it raises for malformed ones.
+        kinds_for_garbage = []
+        for each in self._control(CallFault(fault.call, "mutate", data=_GARBAGE)):
+            if each.call == fault.call and isinstance(each.error, Raised) and not each.error.is_expected:
+                kinds_for_garbage.append(each.error.kind)
+
+        if fault.kind == "mutate" and kinds_for_garbage:
+            return raised.kind in kinds_for_garbage
+        return True
 
     def _is_callers(self, raised: Raised, result: Result) -> bool:
         """Return whether the exception was raised in a function that the user has defined inside `calls`, the
@@ -439,16 +511,19 @@ class CallsJudge:
         return is_inside and function != self._trace(CallFault(result.call, "cut")).of_exchange()
 
     def _after_noticing(self, case: Faults, noticed: Result, later: list[Result]) -> Iterator[Problem]:
+        """Yield the problems of a client that goes on using a connection with a reply that it has refused."""
         story = f"The client notices it in {name_of(noticed)}: {noticed.error.summary}\n"
         for result in later:
-            if not (self._is_plain(result) or self._has_failed(result)):
+            if self._is_plain(result) or self._has_failed(result):
+                continue
+            legitimate = set(self._after_lost_calls(case, result, [noticed, *later]))
+            if result.value not in legitimate:
                 summary = "a later call returns a wrong result"
-                problem = _problem(case, result, "results", "later-call", summary, story + self._both(result))
-                if result.value not in set(self._after_lost_calls(case, result, [noticed, *later])):
-                    yield problem
+                yield _problem(case, result, "results", "later-call", summary, story + self._both(result))
+
         # The server answers as usual on the same connection, so only the client is at fault.
-        is_same = all(e.size and e.connected_s is None and e.ended_s is None for e in later)
-        if len(later) > 1 and is_same and all(map(self._has_failed, later)) and self._reconnects:
+        are_answered = all(map(_is_answered_on_old_connection, later))
+        if len(later) > 1 and are_answered and all(map(self._has_failed, later)) and self._reconnects:
             summary = "later calls fail on a connection that the client keeps"
             yield _problem(case, later[-1], "results", "later-call", summary, story + self._both(later[-1]))
 
@@ -470,24 +545,32 @@ class CallsJudge:
                 yield Problem("exceptions", raised.origin, summary, raised.trace, evidence=result)
 
     def _unusable(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
-        def all_fail(of: list[Result]) -> bool:
-            return all(
-                each.call >= 0 and not each.waits_at and self._has_failed(each) for each in of[-self.count :]
-            )
-
-        if not all_fail(results) or all(fault.kind in CUTS for fault in case):
+        """Yield a problem if all calls still fail after the client has had time to recover."""
+        if not self._last_round_fails(results):
             return
+        if all(fault.kind in CUTS for fault in case):
+            return  # the check "segmentation" reports that
+
         details = self._both(results[-1])
         if not self._reconnects:
             summary = "the client never reconnects"
             yield Problem("reconnects", "", summary, details, may_be_meant=True, evidence=results[-1])
             return
+
         details += f"\n{PATIENCE_S:.0f} s have passed. After a single reset, it does reconnect."
         problem = _problem(case, results[-1], "leaks", "", "the client stays unusable", details)
-        if not is_new(self, case, problem) or (
-            all_fail(self._control(*case, rest_s=PATIENCE_S)) and self._survives(PATIENCE_S)
-        ):
-            yield problem
+        if is_new(self, case, problem):  # a known problem is not worth the control runs
+            if not self._last_round_fails(self._control(*case, rest_s=PATIENCE_S)):
+                return  # it only backs off for long
+            if not self._survives(PATIENCE_S):
+                return  # so long a rest makes calls fail even without a fault
+        yield problem
+
+    def _last_round_fails(self, results: list[Result]) -> bool:
+        last_round = results[-self.count :]
+        if any(each.call < 0 or each.waits_at for each in last_round):
+            return False  # the run has ended early
+        return all(map(self._has_failed, last_round))
 
     def _waits_for_timeout(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
         for fault in case:
@@ -507,32 +590,46 @@ class CallsJudge:
 
         The latter detects a client that hides the timeout, by a value or by a retry.
         """
-        call = min(result.call, result.function + self.count)
-        stalled = (each for each in self._control(CallFault(call, "stall")) if each.call == call)
+        call = self._usual(result).call
+        stalled = [each for each in self._control(CallFault(call, "stall")) if each.call == call]
         return result.is_timeout or any(abs(each.seconds - waited_s) < 0.01 for each in stalled)
 
     def _of_later_calls(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
         """Yield the problems of calls without a fault of their own: slowness, or a duplicate request."""
-        faulty = {fault.call for fault in case if fault.kind != "idle"}
+        faulty_calls = {fault.call for fault in case if fault.kind != "idle"}
         may_back_off = False
         for result in results:
-            if result.call in faulty:
-                may_back_off |= any(f.call == result.call and "cancel" not in f.kind for f in case)
-            elif result.call >= 0 and not (result.is_behind_a_pause or result.is_dropped or result.waits_at):
-                parts, usual = self.request_parts(result.function)
-                if copies(parts, result.sent) > usual:
-                    details = f"Then {name_of(result)} sends: {result.sent[:_SHOWN]!r}"
-                    yield _problem(
-                        case, result, "duplicates", "", "a later call sends its request twice", details
-                    )
-                if self._is_slow(case, result, may_back_off=may_back_off):
-                    details = f"{self._both(result)}\nIt has taken {result.seconds:.1f} s."
-                    problem = _problem(case, result, "latency", "later-call", "a later call is slow", details)
-                    worse = [(check, cause) for check in ("hangs", "leaks") for cause in _causes(case)]
-                    if "network" in _causes(case):
-                        worse.append(("latency", "timeout"))
-                    yield problem._replace(same_cause=(*problem.same_cause, *worse))
-                may_back_off &= not self._is_plain(result)
+            if result.call in faulty_calls:
+                # A cancellation says nothing about the server, so it is no reason to back off.
+                kinds = [fault.kind for fault in case if fault.call == result.call]
+                if any("cancel" not in kind for kind in kinds):
+                    may_back_off = True
+                continue
+            if result.call < 0 or result.waits_at:
+                continue
+            if result.is_behind_a_pause or result.is_dropped:
+                continue  # it has a reason to wait, or to send its request again
+
+            parts, usual_copies = self.request_parts(result.function)
+            if copies(parts, result.sent) > usual_copies:
+                summary = "a later call sends its request twice"
+                details = f"Then {name_of(result)} sends: {result.sent[:_SHOWN]!r}"
+                yield _problem(case, result, "duplicates", "", summary, details)
+
+            if self._is_slow(case, result, may_back_off=may_back_off):
+                yield self._problem_of_slow_call(case, result)
+            if self._is_plain(result):
+                may_back_off = False
+
+    def _problem_of_slow_call(self, case: Faults, result: Result) -> Problem:
+        details = f"{self._both(result)}\nIt has taken {result.seconds:.1f} s."
+        problem = _problem(case, result, "latency", "later-call", "a later call is slow", details)
+
+        # If the same faults are known to do worse, the delay is taken for an effect of that bug.
+        worse = [(check, cause) for check in ("hangs", "leaks") for cause in _causes(case)]
+        if "network" in _causes(case):
+            worse.append(("latency", "timeout"))
+        return problem._replace(same_cause=(*problem.same_cause, *worse))
 
     def _is_slow(self, case: Faults, result: Result, *, may_back_off: bool) -> bool:
         """Return whether a call has taken too long.
@@ -544,6 +641,8 @@ class CallsJudge:
             return False
         if not may_back_off:
             return True
+
+        # Backing off excuses the time before it connects, unless that is the client's timeout for a reply.
         if result.connected_s is None:
             return self._has_timed_out(result, result.seconds)
         is_slow_when_connected = result.seconds - result.connected_s > self._limit_s(case)
@@ -568,46 +667,76 @@ class CallsJudge:
         """
         if function not in self._requests:
             sent = [each.sent for call, each in self.plain.items() if call >= 0 and each.function == function]
-            pattern = Pattern(sent[-1])
-            for each in self._control(CallFault(self.count, "none")):
-                is_alike = (each.connected_s is None) == (self.plain[self.count].connected_s is None)
-                is_alike &= each.call >= self.count and each.function == function
-                if is_alike and self._is_plain(each):
-                    pattern.learn(each.sent)
-            parts = {part: sent[-1].count(part) for part in pattern.fixed_parts}
-            if 2 * sum(map(len, pattern.fixed_parts)) < len(sent[-1]):  # it is encrypted
-                parts = {}
-            at_connect = copies(parts, self.plain[-1].sent)
-            self._requests[function] = parts, at_connect + max(copies(parts, each) for each in sent)
+            parts = self._fixed_parts(function, sent[-1])
+
+            # A call that reconnects also repeats what the client has sent when it was made.
+            copies_at_connect = copies(parts, self.plain[-1].sent)
+            copies_in_a_call = max(copies(parts, each) for each in sent)
+            self._requests[function] = parts, copies_at_connect + copies_in_a_call
         return self._requests[function]
 
+    def _fixed_parts(self, function: int, request: bytes) -> dict[bytes, int]:
+        """Return the parts of `request` that each call of this function sends, and how often it has each."""
+        pattern = Pattern(request)
+        usually_connects = self.plain[self.count].connected_s is not None
+        for result in self._control(CallFault(self.count, "none")):
+            if result.function != function or result.call < self.count:
+                continue
+            has_connected = result.connected_s is not None  # then it may have sent a handshake too
+            if has_connected == usually_connects and self._is_plain(result):
+                pattern.learn(result.sent)
+
+        fixed_bytes = sum(map(len, pattern.fixed_parts))
+        if 2 * fixed_bytes < len(request):
+            return {}  # it is encrypted, so a copy cannot be recognized
+        return {part: request.count(part) for part in pattern.fixed_parts}
+
     def _usual(self, result: Result) -> Result:
-        return self.plain[min(result.call, result.function + self.count)]
+        """Return the result of the same call without faults. The second round stands for all later ones."""
+        in_second_round = result.function + self.count
+        return self.plain[min(result.call, in_second_round)]
 
     def _wrong_value(self, case: Faults, result: Result, results: list[Result]) -> Iterator[Problem]:
-        if self._usual(result).has_seen_eof and any((f.call, f.kind) == (result.call, "end") for f in case):
+        """Yield a problem for a value that is neither the usual one nor a failure, unless it is excused."""
+        was_closed_early = any(fault.call == result.call and fault.kind == "end" for fault in case)
+        if was_closed_early and self._usual(result).has_seen_eof:
             return  # a reply that ends with its connection looks the same if it is truncated
-        others = [n for n, each in enumerate(self.expected) if result.value in each.values]
-        is_first = all(map(self._is_plain, results[: results.index(result)]))
-        if others:
-            origin = "later-call"
-            summary = "a call gets the result of another"
-        elif any(fault.call == result.call and (is_first or fault.times == 1) for fault in case):
-            origin = "own-call"
-            summary = "a call returns a wrong result instead of failing"
-        else:
-            origin = "later-call"
-            summary = "a later call returns a wrong result"
-        details = self._both(result)
-        if not others:
-            details += _IF_AN_ERROR
-        problem = _problem(case, result, "results", origin, summary, details)
-        if origin == "own-call" and not is_first:
-            stale = tuple(("results", f"later-call:{cause}") for cause in _causes(case))
-            problem = problem._replace(same_cause=problem.same_cause + stale)
-        explained = (value == result.value for value in self._after_lost_calls(case, result, results))
-        if not is_new(self, case, problem) or not any(explained):
+
+        problem = self._problem_of_value(case, result, results)
+        if not is_new(self, case, problem):
+            yield problem  # a known problem is not worth the control runs
+            return
+
+        legitimate = self._after_lost_calls(case, result, results)
+        if result.value not in legitimate:
             yield problem
+
+    def _problem_of_value(self, case: Faults, result: Result, results: list[Result]) -> Problem:
+        """Blame a wrong value on the fault of its own call, or on what an earlier call has left behind."""
+        details = self._both(result)
+        if any(result.value in expected.values for expected in self.expected):
+            summary = "a call gets the result of another"
+            return _problem(case, result, "results", "later-call", summary, details)
+
+        details += _IF_AN_ERROR
+        earlier = results[: results.index(result)]
+        is_first_to_differ = all(map(self._is_plain, earlier))
+        own_faults = [fault for fault in case if fault.call == result.call]
+        if not is_first_to_differ:
+            # If a fault is repeated, an earlier repetition may have left the wrong reply behind.
+            own_faults = [fault for fault in own_faults if fault.times == 1]
+        if not own_faults:
+            summary = "a later call returns a wrong result"
+            return _problem(case, result, "results", "later-call", summary, details)
+
+        summary = "a call returns a wrong result instead of failing"
+        problem = _problem(case, result, "results", "own-call", summary, details)
+        if is_first_to_differ:
+            return problem
+
+        # An earlier call has gone wrong too. So a known bug with stale replies would explain this value.
+        stale_replies = tuple(("results", f"later-call:{cause}") for cause in _causes(case))
+        return problem._replace(same_cause=problem.same_cause + stale_replies)
 
     def values_after_lost_calls(self, case: Faults, result: Result) -> set[str]:
         values = set(self._after_lost_calls(case, result, self._control(*case)))
@@ -619,11 +748,19 @@ class CallsJudge:
         These are legitimate: a failed call may not have reached the server, and a new connection has a new
         session.
         """
-        failed = {each.call for each in results if 0 <= each.call < result.call and self._has_failed(each)}
-        for lost in (set(), failed, *({call} for call in range(result.call)), set(range(result.call))):
-            faults = _without_faults(case) | {call: CallFault(call, "omit") for call in lost}
-            same = (each for each in self._control(*faults.values()) if each.function == result.function)
-            yield from (each.value for each in same if each.value is not None)
+        earlier = range(result.call)
+        failed = {each.call for each in results if each.call in earlier and self._has_failed(each)}
+
+        # Each choice costs a run, so not all subsets are tried: none, the failed, each single one, and all.
+        single_calls = [{call} for call in earlier]
+        for lost in (set(), failed, *single_calls, set(earlier)):
+            faults = _without_faults(case)
+            for call in lost:
+                faults[call] = CallFault(call, "omit")
+
+            for each in self._control(*faults.values()):
+                if each.function == result.function and each.value is not None:
+                    yield each.value
 
     def _both(self, result: Result) -> str:
         """Return the text for a report that shows a call's expected result and its actual value or exception,
@@ -638,25 +775,37 @@ class CallsJudge:
         return f"Then, from {name_of(result)}:\nexpected: {expected[:_SHOWN]}\n{got}"
 
     def _story(self, case: Faults, results: list[Result]) -> str:
+        """Return the lines of a report that say what has happened to which call."""
         lines = []
         for fault in case:
-            name = name_of(Result(fault.call, fault.call % self.count))
-            what = _WHAT_HAPPENS[fault.kind]
-            data = repr(fault.data[:_SHOWN])
-            if len(fault.data) > _SHOWN:
-                data += "…"
-            what = what.format(at=fault.at, idle_s=fault.at / 1000, length=fault.length, data=data)
-            if fault.beside:
-                what += f", while another call starts just {fault.beside} it"
-            if fault.times > 1:
-                what += f", {fault.times} times"
-            lines.append(f"In {name}, {what}.")
+            call = Result(fault.call, function=fault.call % self.count)
+            lines.append(f"In {name_of(call)}, {_describe(fault)}.")
 
             if "offset" in _WHAT_HAPPENS[fault.kind]:
-                replies = (result.received for result in results if result.call == fault.call and result.size)
-                usual = self._usual(Result(fault.call, fault.call % self.count))
-                lines += _bytes_at(next(replies, usual.received), fault.at)
+                answered = [result for result in results if result.call == fault.call and result.size]
+                shown = answered[0] if answered else self._usual(call)
+                lines += _bytes_at(shown.received, fault.at)
         return "\n".join(lines)
+
+
+def _describe(fault: CallFault) -> str:
+    data = repr(fault.data[:_SHOWN])
+    if len(fault.data) > _SHOWN:
+        data += "…"
+
+    text = _WHAT_HAPPENS[fault.kind].format(
+        at=fault.at, idle_s=fault.at / 1000, length=fault.length, data=data
+    )
+    if fault.beside:
+        text += f", while another call starts just {fault.beside} it"
+    if fault.times > 1:
+        text += f", {fault.times} times"
+    return text
+
+
+def _is_answered_on_old_connection(result: Result) -> bool:
+    """Return whether the server has replied to a call during which no connection was opened or ended."""
+    return result.size > 0 and result.connected_s is None and result.ended_s is None
 
 
 def _bytes_at(replies: bytes, offset: int) -> list[str]:
@@ -678,11 +827,12 @@ def _causes(case: Faults) -> list[str]:
 
 
 def _problem(case: Faults, result: Result, check: str, origin: str, what: str, details: str) -> Problem:
-    causes = _causes(case)
-    first, *others = [(check, f"{origin}:{cause}" if origin else cause) for cause in causes]
-    return Problem(
-        *first, f"{what} after {_CAUSES[causes[0]]}", details, same_cause=tuple(others), evidence=result
-    )
+    """Return the problem that `result` shows. Its origin ends with the first of the case's `_causes`."""
+    prefix = f"{origin}:" if origin else ""
+    blamed, *other_causes = _causes(case)
+    summary = f"{what} after {_CAUSES[blamed]}"
+    same_cause = tuple((check, prefix + cause) for cause in other_causes)
+    return Problem(check, prefix + blamed, summary, details, same_cause=same_cause, evidence=result)
 
 
 def _without_faults(case: Faults) -> dict[int, CallFault]:

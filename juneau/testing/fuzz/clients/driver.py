@@ -34,6 +34,8 @@ DROPS = "idle-end", "idle-reset", "restart"
 """The kinds of faults that end the connections between two calls."""
 DAMAGES = "mutate", "insert", "repeat"
 """The kinds of faults that change what the replies contain."""
+IN_REPLIES = "cut", "trickle", "end", "reset", "cancel", *DELAYS_S, *DAMAGES
+"""The kinds of faults that the relay applies while it passes replies on. `Caller` injects the others."""
 GIVE_UP_S = 70.0
 """The seconds after which the relay closes the connections of a call that still waits, once a reply has been
 damaged. After a wrong reply, even a correct client may wait for more.
@@ -181,6 +183,17 @@ class Relay:
         self.stop()
         return asyncio.create_task(start_later(), context=self._context.copy())
 
+    def begin_call(self, result: Result, fault: CallFault) -> None:
+        """Record the traffic in `result` from now on, and apply `fault` if it concerns the replies."""
+        self.result = result
+        self.fault = fault if fault.kind in IN_REPLIES else None
+        self.began = asyncio.get_running_loop().time()
+        result.is_behind_a_pause = self.paused > 0
+
+    def end_call(self) -> None:
+        self.result = self.idle
+        self.fault = None
+
     async def _on_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.add(writer)
         if self.result.connected_s is None:
@@ -193,7 +206,7 @@ class Relay:
                     await asyncio.sleep(self.timing.cut_s)
                     if writer.is_closing() or not await self._reply(data, writer):
                         break
-                else:
+                else:  # the server has closed
                     await asyncio.sleep(self.timing.cut_s)
                     self.result.has_seen_eof = True
             forwarding.cancel()
@@ -209,12 +222,18 @@ class Relay:
         return asyncio.get_running_loop().time() - self.began
 
     async def _read(self, replies: asyncio.StreamReader, forwarding: asyncio.Task[None]) -> bytes:
+        """Return the server's next bytes, and set `has_dropped` if it ends the connection without a reply.
+
+        `forwarding` passes the requests on, until the client closes.
+        """
         data = b""
         try:
             data = await replies.read(65_536)
             return data
-        finally:
-            if not (data or forwarding.done()) and (self.result is self.idle or not self.result.size):
+        finally:  # also after a reset
+            has_server_ended_first = not data and not forwarding.done()
+            has_replied = self.result is not self.idle and self.result.size > 0
+            if has_server_ended_first and not has_replied:
                 self.has_dropped = True
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -231,42 +250,67 @@ class Relay:
         """Pass a part of the server's replies to the client, with the current fault applied. Return False if
         the fault ends the connection.
         """
-        fault = self.fault
-        start = self.result.size
+        start = self.result.size  # the offset of `data` in the call's replies
         self.result.size += len(data)
         self.result.received += data[: KEPT_BYTES - len(self.result.received)]
-        if fault is not None and fault.kind in DAMAGES:
+
+        fault = self.fault
+        if fault is None:
+            rest = data
+        elif fault.kind == "repeat":
             self.is_damaged = True
-            if fault.kind == "repeat":
-                writer.write(data * (1 if fault.at else 2))
-                await asyncio.sleep(fault.at / 1000)
-                data = data if fault.at else b""
-            else:
-                data = edited(data, start, fault)
-        elif fault is not None and fault.kind == "trickle":
-            for _ in range(min(len(data), TRICKLED - start)):
-                writer.write(data[:1])
-                data = data[1:]
+            rest = await self._send_first_copy(data, fault.at / 1000, writer)
+        elif fault.kind in DAMAGES:
+            self.is_damaged = True
+            rest = edited(data, start, fault)
+        elif fault.kind == "trickle":
+            count = max(0, TRICKLED - start)
+            for byte in data[:count]:
+                writer.write(bytes([byte]))
                 await asyncio.sleep(self.timing.cut_s)
-        elif fault is not None and start <= fault.at < start + len(data):
-            self.fault = None
-            at = fault.at - start
-            writer.write(data[:at])
-            data = data[at:]
-            self.paused += 1
-            await self.timing.sleep(DELAYS_S.get(fault.kind, self.timing.cut_s))
-            self.paused -= 1
-            self.has_struck = True
-            if fault.kind == "reset":
-                reset(writer)
-            if fault.kind in ("reset", "end"):
-                self.result.ended_s = self.elapsed()
+            rest = data[count:]
+        elif start <= fault.at < start + len(data):
+            writer.write(data[: fault.at - start])
+            if not await self._strike(fault, writer):
                 return False
-            if fault.kind == "cancel":
-                self.cancel()
-                await asyncio.sleep(5 * self.timing.cut_s)
-        writer.write(data)
+            rest = data[fault.at - start :]
+        else:
+            rest = data  # the fault's offset is in a later part
+
+        writer.write(rest)
         await writer.drain()
+        return True
+
+    async def _send_first_copy(self, data: bytes, gap_s: float, writer: asyncio.StreamWriter) -> bytes:
+        """Send a reply that is to arrive twice, wait `gap_s` seconds, and return what remains to be sent."""
+        if gap_s:
+            writer.write(data)
+            rest = data
+        else:
+            writer.write(data + data)  # in one segment
+            rest = b""
+        await asyncio.sleep(gap_s)
+        return rest
+
+    async def _strike(self, fault: CallFault, writer: asyncio.StreamWriter) -> bool:
+        """Apply a fault whose offset the replies have reached. Return False if it ends the connection."""
+        self.fault = None
+
+        # Each kind begins with a pause, in which the client reads what precedes the offset.
+        self.paused += 1
+        await self.timing.sleep(DELAYS_S.get(fault.kind, self.timing.cut_s))
+        self.paused -= 1
+        self.has_struck = True
+
+        if fault.kind == "reset":
+            reset(writer)
+        if fault.kind in ("reset", "end"):
+            self.result.ended_s = self.elapsed()
+            return False
+
+        if fault.kind == "cancel":
+            self.cancel()
+            await asyncio.sleep(5 * self.timing.cut_s)  # the rest arrives after the cancellation
         return True
 
 
@@ -275,9 +319,15 @@ def edited(data: bytes, start: int, fault: CallFault) -> bytes:
 
     `data` is the part of a call's replies that begins at offset `start`.
     """
-    first = fault.at - start
-    is_here = 0 < first <= len(data) or fault.at == start == 0
-    return data[: max(0, first)] + (fault.data if is_here else b"") + data[max(0, first + fault.length) :]
+    offset = fault.at - start  # negative if the edit has begun in an earlier part
+    before = data[: max(0, offset)]
+    after = data[max(0, offset + fault.length) :]
+
+    # An offset between two parts belongs to the earlier one, because a later one may never come.
+    begins_here = 0 < offset <= len(data) or fault.at == start == 0
+    if begins_here:
+        return before + fault.data + after
+    return before + after
 
 
 def reset(writer: asyncio.StreamWriter) -> None:
@@ -332,22 +382,31 @@ class Caller:
         """
         if not inspect.iscoroutinefunction(make):
             self._thread = concurrent.futures.ThreadPoolExecutor(1)
-        of_call = {fault.call: fault for fault in faults}
-        self._functions = [lambda: make(*self._relay.address)]
+        fault_of_call = {fault.call: fault for fault in faults}
+
         with contextlib.suppress(TimeoutError):
-            if (await self._call(-1, of_call.get(-1))).error is not None:
+            # Making the client is a call too, whose result replaces `_functions`.
+            self._functions = [lambda: make(*self._relay.address)]
+            made = await self._call(-1, fault_of_call.get(-1))
+            if made.error is not None:
                 return
+
             count = len(self._functions)
-            end = max(of_call, default=-1) + 1 + count
-            for call in range(end + count):
-                if call == end:
-                    if self._relay.is_damaged:
-                        self._relay.drop()
-                    await self._relay.timing.sleep(self._relay.timing.rest_s)
-                    gc.collect()
-                fault = of_call.get(call)
+            last_round = max(fault_of_call, default=-1) + 1 + count
+            for call in range(last_round):
+                fault = fault_of_call.get(call)
                 for _ in range(fault.times if fault else 1):
                     await self._call(call, fault)
+
+            await self._let_client_recover()
+            for call in range(last_round, last_round + count):
+                await self._call(call, None)
+
+    async def _let_client_recover(self) -> None:
+        if self._relay.is_damaged:
+            self._relay.drop()  # even a correct client may be out of step on such a connection
+        await self._relay.timing.sleep(self._relay.timing.rest_s)
+        gc.collect()  # a finalizer may return a connection to its pool
 
     async def _call(self, call: int, fault: CallFault | None) -> Result:
         """Make one call with its fault, and return its result. Raise TimeoutError if it hangs.
@@ -356,48 +415,74 @@ class Caller:
         stops the relay for good.
         """
         relay = self._relay
-        count = len(self._functions)
         fault = fault or CallFault(call, "none")
-        own = Result(call, call % count)
-        other = Result(call, (call + 1) % count)
+        own = Result(call, function=call % len(self._functions))
         if fault.kind == "omit":
             return own
+
+        # Some faults happen before the call.
+        restarting = None
         if fault.kind == "refuse":
             relay.stop()
-        if fault.kind == "idle":
+        elif fault.kind == "idle":
             await relay.timing.sleep(fault.at / 1000)
-        restarting = await self._drop(fault, own) if fault.kind in DROPS else None
-        is_of_relay = "-" not in fault.kind and fault.kind not in ("none", "idle", "restart")
-        relay.result = own
-        relay.fault = fault if is_of_relay else None
-        relay.began = asyncio.get_running_loop().time()
-        own.is_behind_a_pause = relay.paused > 0
-        results = {"before": [other, own], "after": [own, other]}.get(fault.beside, [own])
-        tasks = [asyncio.create_task(self._attempt(each, fault if each is own else None)) for each in results]
-        own_task = tasks[1] if fault.beside == "before" else tasks[0]
-        relay.cancel = own_task.cancel
-        if relay.is_damaged or fault.kind in DAMAGES:
-            await self._close_if_it_waits(tasks, own)
-        pause_s = fault.at / 1000 if restarting else DELAYS_S.get(fault.kind, 0)
-        with contextlib.ExitStack() as patches:
-            if fault.kind == "short-send":
-                patches.enter_context(shortened_sends(relay.is_peer_of, own.unfinished_sends))
-            _, pending = await asyncio.wait(tasks, timeout=relay.timing.hang_s + pause_s)
-        relay.result = relay.idle
-        relay.fault = None
-        for result, task in zip(results, tasks, strict=True):
+        elif fault.kind in DROPS:
+            restarting = await self._drop(fault, own)
+
+        # The relay cannot tell concurrent calls apart, so it records the traffic of both in `own`.
+        relay.begin_call(own, fault)
+        attempts = self._start_attempts(own, fault)
+        have_ended = await self._wait_for(list(attempts), own, fault)
+        relay.end_call()
+
+        for task, result in attempts.items():
             running = self._running.pop(id(result), None)
-            result.waits_at = "" if task.done() else stack(running)
-            result.seconds = result.seconds if task.done() else relay.elapsed()
+            if not task.done():
+                result.waits_at = stack(running)
+                result.seconds = relay.elapsed()
             result.is_dropped = relay.has_dropped
             result.ended_s = own.ended_s
             self._on_result(result)
-        if pending:
+        if not have_ended:
             raise TimeoutError
+
         if restarting is not None:
             await restarting
             await relay.timing.sleep(relay.timing.rest_s)  # for a client that reconnects with backoff
         return own
+
+    def _start_attempts(self, own: Result, fault: CallFault) -> dict[asyncio.Task[None], Result]:
+        """Start a call, and with `fault.beside` one of the next function. Return each task's result."""
+        other = Result(own.call, function=(own.call + 1) % len(self._functions))
+        attempts = {}
+        if fault.beside == "before":
+            attempts[asyncio.create_task(self._attempt(other, None))] = other
+
+        own_task = asyncio.create_task(self._attempt(own, fault))
+        attempts[own_task] = own
+        self._relay.cancel = own_task.cancel
+
+        if fault.beside == "after":
+            attempts[asyncio.create_task(self._attempt(other, None))] = other
+        return attempts
+
+    async def _wait_for(self, tasks: list[asyncio.Task[None]], own: Result, fault: CallFault) -> bool:
+        """Wait until the tasks of a call have ended. Return False if one hangs."""
+        relay = self._relay
+        if relay.is_damaged or fault.kind in DAMAGES:
+            await self._close_if_it_waits(tasks, own)
+
+        # The time that the fault itself takes is no hang.
+        if fault.kind == "restart":
+            fault_s = fault.at / 1000
+        else:
+            fault_s = DELAYS_S.get(fault.kind, 0)
+
+        with contextlib.ExitStack() as patches:
+            if fault.kind == "short-send":
+                patches.enter_context(shortened_sends(relay.is_peer_of, own.unfinished_sends))
+            _, pending = await asyncio.wait(tasks, timeout=relay.timing.hang_s + fault_s)
+        return not pending
 
     async def _drop(self, fault: CallFault, result: Result) -> asyncio.Task[None] | None:
         """End the connections before a call. For a restart, return the task that starts the relay again."""
@@ -416,13 +501,11 @@ class Caller:
             result.ended_s = self._relay.elapsed()
 
     async def _attempt(self, result: Result, fault: CallFault | None) -> None:
-        loop = asyncio.get_running_loop()
-        task = asyncio.current_task()
+        """Run the function of a call, and record its value or its exception in `result`."""
         function = self._functions[result.function]
-        kind = fault.kind if fault else ""
-        scope: Any = (
-            sys.modules["anyio"].CancelScope() if kind == "cancel-scope" else contextlib.nullcontext()
-        )
+        scope: Any = contextlib.nullcontext()
+        if fault is not None and fault.kind == "cancel-scope":
+            scope = sys.modules["anyio"].CancelScope()
 
         def in_thread() -> Any:
             self._running[id(result)] = threading.get_ident()
@@ -432,16 +515,17 @@ class Caller:
                 return error
 
         def on_suspension(future: Any) -> None:
-            if fault and task and result.suspensions == fault.at and kind.startswith("cancel-"):
+            if fault is not None and fault.kind.startswith("cancel-") and result.suspensions == fault.at:
                 self._relay.has_struck = True
-                if kind == "cancel-resumed" and future is not None:
-                    future.add_done_callback(lambda _: task.cancel())
-                else:
-                    loop.call_soon(scope.cancel if kind == "cancel-scope" else task.cancel)
+                cancel_current_task(fault.kind, future, scope)
             result.suspensions += 1
 
         try:
-            value = await loop.run_in_executor(self._thread, in_thread) if self._thread else function()
+            if self._thread is not None:
+                value = await asyncio.get_running_loop().run_in_executor(self._thread, in_thread)
+            else:
+                value = function()
+
             if inspect.isawaitable(value):
                 self._running[id(result)] = value
                 has_returned = False
@@ -452,13 +536,30 @@ class Caller:
                     raise asyncio.CancelledError
             if isinstance(value, BaseException):
                 raise value
+
             if result.call < 0:
-                self._functions = value = checked(value)
-            result.value = re.sub(r" at 0x[0-9a-f]+", "", repr(value)) if result.call >= 0 else "a client"
+                self._functions = checked(value)
+                result.value = "a client"
+            else:
+                result.value = re.sub(r" at 0x[0-9a-f]+", "", repr(value))  # addresses differ between runs
         except BaseException as error:  # noqa: BLE001 (also a cancellation, and `pytest.fail`)
             result.error = self._describe(error)
             result.is_timeout = is_timeout(error)
         result.seconds = self._relay.elapsed()
+
+
+def cancel_current_task(kind: str, future: Any, scope: Any) -> None:
+    """Schedule a cancellation of this kind. The task is about to wait for `future`, or None in `sleep(0)`."""
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
+    assert task is not None
+
+    if kind == "cancel-scope":
+        loop.call_soon(scope.cancel)
+    elif kind == "cancel-resumed" and future is not None:
+        future.add_done_callback(lambda _: task.cancel())  # it runs before the callback that wakes the task
+    else:
+        loop.call_soon(task.cancel)
 
 
 def is_timeout(error: BaseException) -> bool:
