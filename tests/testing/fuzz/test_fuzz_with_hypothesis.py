@@ -30,10 +30,12 @@ pytestmark = pytest.mark.slow
 NUMBERS = st.integers(0, 20).map(lambda number: b"%d\n" % number)
 
 
-def manual():
-    """Return the code of the server, the strategy, the command, its output, and the state machine."""
+def manual(text):
+    """Return the guide's only block of code that contains `text`."""
     page = (ROOT / "docs/tools/fuzz-with-hypothesis.md").read_text(encoding="utf-8")
-    return re.findall(r"^```\w+\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)[:5]
+    blocks = re.findall(r"^```\w+\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    [block] = (block for block in blocks if text in block)
+    return block
 
 
 def limited(line):
@@ -130,7 +132,7 @@ def test_a_strategy_that_raises_during_the_search_ends_it_with_a_report():
 
 @pytest.mark.soak
 def test_the_manuals_strategy_finds_its_bug_with_the_command(tmp_path):
-    store, strategy, line, shown, _ = manual()
+    store, strategy, line, shown = map(manual, ["def handle", "def sessions", "juneau fuzz", "OverflowError"])
     (tmp_path / "store.py").write_text(store)
     (tmp_path / "test_store.py").write_text(strategy)
     command = (
@@ -161,8 +163,8 @@ def run(machine, **changes):
 @pytest.fixture
 def store_machine(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "store.py").write_text(manual()[0])
-    (tmp_path / "test_machine.py").write_text(manual()[4])
+    (tmp_path / "store.py").write_text(manual("def handle"))
+    (tmp_path / "test_machine.py").write_text(manual("class StoreMachine"))
     yield runpy.run_path(str(tmp_path / "test_machine.py"))["StoreMachine"]
     del sys.modules["store"]
 
@@ -182,6 +184,28 @@ def test_the_manuals_machine_finds_that_bug_and_shrinks_it_to_the_four_commands(
     examples = store_machine.TestCase.settings.max_examples
     _, rules = run(hypothesis.seed(seed)(store_machine), max_examples=examples)
     assert [each.partition("(")[0] for each in rules] == ["put", "get", "delete", "get"]
+
+
+def test_the_manuals_model_of_ranges_passes_starlette_unless_it_serves_an_empty_range(tmp_path, monkeypatch):
+    responses = pytest.importorskip("starlette.responses")
+    (tmp_path / "test_ranges.py").write_text(manual("class RangeMachine"))
+    range_machine = runpy.run_path(str(tmp_path / "test_ranges.py"))["RangeMachine"]
+    range_machine.skip = ["leaks"]  # test_machine_pools.py has that long wait
+
+    def get_ranges(*ranges):
+        machine = range_machine()
+        try:
+            for first, last in ranges:
+                machine.get_range(first, last)
+        finally:
+            machine.teardown()
+
+    get_ranges((0, 0), (2, 9), (1, 0), (9, 2))
+
+    # Starlette 1.5.0 parses "bytes=1-0" so.
+    monkeypatch.setattr(responses.FileResponse, "_parse_range_header", lambda *_: [(1, 1)])
+    with pytest.raises(AssertionError):
+        get_ranges((1, 0))
 
 
 def machine_of(server, **attributes):
