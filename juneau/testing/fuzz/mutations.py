@@ -105,7 +105,8 @@ class _Length(NamedTuple):
             return b"%d" % size
 
         width = self.end - self.start
-        return (size % 256**width).to_bytes(width, self.order)
+        size %= 256**width
+        return size.to_bytes(width, self.order)
 
     @property
     def payload_start(self) -> int:

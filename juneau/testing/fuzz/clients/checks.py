@@ -708,7 +708,7 @@ class CallsJudge:
             return
 
         legitimate = self._after_lost_calls(case, result, results)
-        if result.value not in legitimate:
+        if not any(value == result.value for value in legitimate):
             yield problem
 
     def _problem_of_value(self, case: Faults, result: Result, results: list[Result]) -> Problem:
