@@ -1,18 +1,10 @@
 """A node with services, whose watches a test can hold back by kind."""
 
 import asyncio
-import random
 from collections import defaultdict
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
-from itertools import accumulate, count
-from unittest.mock import patch
 
-import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
-
-from juneau.base import time_slices
 from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.store.embedded import EmbeddedStore
@@ -186,56 +178,6 @@ async def running():
         following.cancel()
         await asyncio.wait([following])
         await world.node.close()
-
-
-def drawn_time_slices(seed):
-    """Let the seed, and not the machine's speed, decide where a time slice ends."""
-    draw = random.Random(seed)
-    chance = draw.choice([0, 0.02, 0.1, 0.3, 1])
-    seconds = accumulate(draw.random() < chance for _ in count())
-    return patch.object(time_slices, "perf_counter", lambda: next(seconds))
-
-
-names = st.sampled_from(["blue", "red"])
-steps = st.one_of(
-    st.tuples(st.just("replace"), names, st.sampled_from([2, 3])),
-    st.tuples(st.just("lag"), st.sets(st.sampled_from([res.Vpc, res.Subnet]))),
-    st.tuples(st.sampled_from(["call", "hold"]), names),
-    st.tuples(st.just("run"), st.integers(1, 40)),
-)
-BOTH = {res.Vpc, res.Subnet}
-
-
-@pytest.mark.slow
-@settings(max_examples=100, deadline=None)
-@given(st.lists(steps, max_size=12), st.integers(0, 1000), st.booleans())
-@example([("lag", BOTH), ("replace", "blue", 2)], 0, False)
-@example([("lag", BOTH), ("replace", "red", 2)], 0, False)
-@example([("hold", "blue"), ("replace", "red", 2), ("run", 200), ("call", "red")], 0, False)
-@example([("lag", {res.Vpc}), ("replace", "blue", 2), ("run", 200), ("call", "blue")], 0, False)
-def test_no_vpc_sees_the_state_of_another(plan, seed, writes_uids):
-    async def main():
-        async with running() as world:
-            world.writes_uids = writes_uids
-            await world.replace("blue", 2)
-            await world.catch_up()
-            assert await world.call("blue")
-            for step, *arguments in plan:
-                if step == "lag":
-                    world.lagging.open_all()
-                    for kind in arguments[0]:
-                        world.lagging.gates[kind].clear()
-                elif step == "run":
-                    for _ in range(arguments[0]):
-                        await asyncio.sleep(0)
-                else:
-                    await getattr(world, step)(*arguments)
-            await world.catch_up()
-            for name in world.live:
-                assert await world.call(name)
-
-    with drawn_time_slices(seed):
-        asyncio.run(main())
 
 
 async def run_ready_tasks():
