@@ -105,8 +105,8 @@ class _Length(NamedTuple):
             return b"%d" % size
 
         width = self.end - self.start
-        size %= 256**width
-        return size.to_bytes(width, self.order)
+        wrapped: int = size % 256**width
+        return wrapped.to_bytes(width, self.order)
 
     @property
     def payload_start(self) -> int:
