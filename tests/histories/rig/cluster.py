@@ -21,6 +21,7 @@ from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
 from juneau.node.observe import client
+from juneau.node.workers.daemon import orphan_process_discovery
 from juneau.packetplane.bpf import bpffs, loader
 from tests.e2e.earlier_release import check_out
 from tests.histories.model import addresses as at
@@ -185,6 +186,13 @@ class Cluster(Nodes):
         """Start a daemon of the node's release. It takes over from one that runs."""
         home = self.folder / node
         plane = self.plane(node)
+
+        # All our daemons have one parent, so this one would adopt the built-in services of the running one,
+        # as after a crash. On a cluster, each Pod has its own parent.
+        if node in self.daemons:
+            for path in self.control(node).parent.glob(orphan_process_discovery.PATTERN):
+                path.unlink()
+
         command = [
             *within(self.netns[node]),
             *("unshare", "--mount", "sh", "-ec", _WITH_OWN_FILES, home),
