@@ -24,6 +24,7 @@ from juneau.cli.kubectl import (
     encryption_warning,
     node_comparison,
     pod_checks,
+    preflight_events,
     system_pod_checks,
     virtual_service_checks,
 )
@@ -201,6 +202,7 @@ def audit(
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
     facts += cilium_facts
     facts += cni_warnings
+    facts += preflight_events.warnings(cluster)
     facts += api_server_backends.notes(cluster, cluster.objects.all(Service))
     report([*facts, *objects.almost_full(cluster), *encryption_warning.warnings(cluster)], found, output)
 

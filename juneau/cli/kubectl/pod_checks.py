@@ -22,8 +22,6 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 _LEFT_ALONE: Final = ("kube-system", SYSTEM)
 """The namespaces that the webhooks exclude."""
 _MIRROR: Final = "kubernetes.io/config.mirror"
-_PREFLIGHT: Final = "init-image"
-"""The init container in which the chart tries `initImage` before an upgrade."""
 _PULL_FAILURES: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 _SKIP: Final = "dns-inject-skip"
 _CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
@@ -38,17 +36,15 @@ def check(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 
 
 def _missing_init_image(pod: Pod) -> Iterator[Finding]:
-    """Yield a finding if a node cannot pull the image of an init container that juneau or its chart adds."""
-    ours = [_PREFLIGHT] if pod.namespace == SYSTEM else [address_check.NAME, pod_config_files.WRITER]
+    """Yield a finding if a node cannot pull the image of an init container that juneau has added."""
+    ours = [address_check.NAME, pod_config_files.WRITER]
     for status in (pod.status.model_extra or {}).get("initContainerStatuses") or ():
         reason = status.get("state", {}).get("waiting", {}).get("reason")
         if status["name"] in ours and reason in _PULL_FAILURES:
             image = f"{status['image']}, the image of juneau's init container"
             cause = f"{pod} cannot start: node {pod.spec.node_name} cannot pull {image} ({reason})"
             advice = "set the chart's initImage to an image with sh that needs no pull secret"
-            if pod.namespace != SYSTEM:
-                advice += f"; the Pod keeps its image, so then {recreate_advice(pod)}"
-            yield Finding(cause, advice)
+            yield Finding(cause, f"{advice}; the Pod keeps its image, so then {recreate_advice(pod)}")
 
 
 def inside(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
