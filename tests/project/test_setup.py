@@ -2,9 +2,11 @@
 
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 
@@ -61,3 +63,20 @@ def test_macos_takes_a_newer_python_than_its_own(tmp_path):
     done = setup_on(tmp_path, "", uname="echo Darwin", python3="exit 1", **{"python3.13": ""})
     assert (done.returncode, done.stderr) == (0, "")
     assert "-e .[lab]" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("system", "machine"), [("darwin", "x86_64"), ("darwin", "arm64"), ("linux", "x86_64")]
+)
+def test_only_intel_macs_get_a_cryptography_before_49_which_has_no_wheel_for_them(system, machine):
+    def applying(lines):
+        environment = {"sys_platform": system, "platform_machine": machine}
+        found = [Requirement(line) for line in lines if line.startswith("cryptography")]
+        return [each.specifier for each in found if not each.marker or each.marker.evaluate(environment)]
+
+    allowed = applying(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
+    [[pinned]] = applying((ROOT / "constraints.txt").read_text().splitlines())
+
+    assert all(pinned.version in each for each in allowed)
+    is_intel_mac = (system, machine) == ("darwin", "x86_64")
+    assert any("49" not in each for each in allowed) == is_intel_mac
