@@ -1,0 +1,67 @@
+# docker build --tag juneau .                    the image for Kubernetes
+# docker build --tag juneau-lab --target lab .   a lab: see docs/services/lab.md
+#
+# --build-arg JUNEAU_INTERPRETED=1 saves the minutes for compiling the stack; that of the lab is never compiled.
+# --build-arg DEBIAN=trixie chooses Debian 13. scripts/image makes the same image without Docker.
+ARG DEBIAN=bookworm
+
+FROM docker.io/library/debian:$DEBIAN-slim AS base
+COPY deploy/image/packages /tmp/
+RUN apt-get update && apt-get dist-upgrade -y && xargs apt-get install -y --no-install-recommends </tmp/packages \
+  && apt-get clean && rm -r /tmp/packages /var/lib/apt/lists/*
+
+# For a lab, and for the Pods of `make kind-up`.
+FROM base AS tools
+RUN apt-get update && apt-get install -y --no-install-recommends \
+  bind9-dnsutils curl iproute2 iputils-ping netcat-openbsd python3-pip slirp4netns socat tini \
+  && apt-get clean && rm -r /var/lib/apt/lists/*
+ENV PIP_BREAK_SYSTEM_PACKAGES=1 PIP_ROOT_USER_ACTION=ignore
+
+FROM tools AS compilers
+RUN apt-get update && apt-get install -y --no-install-recommends \
+  gcc libc6-dev libjansson-dev "linux-headers-$(dpkg --print-architecture)" make python3-bpfcc python3-dev \
+  && apt-get clean
+WORKDIR /source
+
+# Installs the package of `make kind-up SERVICE=…`, whose build may need a compiler or git.
+FROM compilers AS service-installer
+RUN apt-get update && apt-get install -y --no-install-recommends git && apt-get clean
+COPY constraints.txt ./
+COPY e2e/kind/package.py e2e/kind/
+COPY scripts/oci_archive.py scripts/
+ENV PYTHONPATH=/source
+WORKDIR /service
+ENTRYPOINT ["python3", "-P", "-m", "e2e.kind.package"]
+
+FROM compilers AS build
+COPY pyproject.toml constraints.txt ./
+COPY deploy/image/layer deploy/image/
+RUN deploy/image/layer dependencies /dependencies
+RUN pip install --ignore-installed --no-compile -c constraints.txt hatchling mypy setuptools
+COPY . .
+RUN deploy/image/layer juneau /juneau
+
+FROM tools AS lab
+COPY constraints.txt /usr/share/juneau/
+RUN pip install --ignore-installed --no-cache-dir -c /usr/share/juneau/constraints.txt pytest
+COPY --from=build /dependencies /
+COPY --from=build /juneau /
+COPY examples /usr/share/juneau/examples
+# So that root leaves no caches in a mounted folder.
+ENV PYTHONDONTWRITEBYTECODE=1 PYTEST_ADDOPTS="-o cache_dir=/tmp/pytest" HYPOTHESIS_STORAGE_DIRECTORY=/tmp/hypothesis
+WORKDIR /work
+# The first process must reap those that outlive their parents, such as a detached lab.
+ENTRYPOINT ["tini", "--"]
+CMD ["python3", "/usr/share/juneau/examples/demo/run.py"]
+
+FROM build AS build-stack
+ARG JUNEAU_INTERPRETED=0
+# mypyc reads the types of the dependencies.
+RUN if [ "$JUNEAU_INTERPRETED" != 1 ]; then cp -r /dependencies/usr / && deploy/image/layer stack /juneau; fi
+
+FROM base
+COPY deploy/image/finish /tmp/
+RUN sh /tmp/finish && rm /tmp/finish
+COPY --from=build /dependencies /
+COPY --from=build-stack /juneau /
+CMD ["juneau"]
