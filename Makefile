@@ -25,7 +25,7 @@ e2e e2e-api e2e-policy e2e-cluster-policy scale: export JUNEAU_KUBERNETES ?= new
 # On kind, only the conformance tests need that build, and KIND_TESTS has none.
 e2e-kind: export JUNEAU_KUBERNETES ?= $(if $(ARGS),newest,packaged)
 
-.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-slow-sample test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-cilium e2e-kind e2e-kind-all kind-engine kind-up kind-down test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
+.PHONY: help help-all setup setup-test setup-e2e demo test test-all test-slow test-slow-sample test-newest test-newest-sample test-lowest test-packetdrill test-peers coverage fuzz foreign wheels image release test-compiled test-compiled-sample test-wheel check check-workflows docs format bench limits scale e2e e2e-sample e2e-policy e2e-cluster-policy e2e-operator e2e-cilium e2e-kind e2e-kind-all kind-engine kind-up kind-down test-docker test-gvisor check-kernels test-kernels test-arm64 e2e-api e2e-api-sample soak histories clean
 
 describe = awk '$$1 == "\#\#" && $$2 ~ /^($(1))$$/ { name = $$2; sub(/^.. +[^ ]+ +/, ""); printf "%-$(2)s %s\n", name, $$0 }' Makefile
 
@@ -225,15 +225,17 @@ e2e-kind-all:
 kind-engine:
 	@e2e/kind/engine >/dev/null
 
-## kind-up  a cluster on kind with juneau and an example; SERVICE=PATH adds your package; needs Docker or Podman
-kind-up: kind-engine
-	@scripts/setup compile image helm
-	@$(PY) -m e2e.kind up $(if $(SERVICE),--service "$(SERVICE)")
+## kind-up  a cluster on kind with juneau and an example; SERVICE=PATH adds your package; needs Docker or Podman, kind, kubectl and Helm
+kind-up:
+	@e2e/kind/up "$$SERVICE"
 
 ## kind-down  remove that cluster
-kind-down: kind-engine
-	@[ -x $(PY) ] || scripts/setup run
-	@$(PY) -m e2e.kind down
+kind-down:
+	@e2e/kind/down
+
+## test-docker  the manual's commands for Docker, without root or Python: the image, a lab, kind-up and its tutorial; parts in ARGS
+test-docker:
+	@scripts/test-docker $(ARGS)
 
 ## test-gvisor  a lab with Pods under gVisor, which Go builds first: once, about 6 CPU minutes
 test-gvisor: setup-test

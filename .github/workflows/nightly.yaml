@@ -43,3 +43,17 @@ jobs:
     uses: ./.github/workflows/make.yaml
     with:
       target: ${{ matrix.target }}
+  # As the runner's ordinary user, with its Docker, kind, kubectl and Helm, and with the published images.
+  on-runner:
+    name: ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      matrix:
+        target:
+          - test-docker
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: make ${{ matrix.target }}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -27,9 +26,7 @@ class Kind:
 
     def __init__(self, name: str) -> None:
         self.name, self.engine = name, _engine()
-        self._program = shutil.which("kind") or made_by(
-            "scripts/conda-program", "kind", "kubernetes-kind=0.31.0"
-        )
+        self._program = made_by("e2e/kind/program", "kind")
 
     def create(self, *options: str, networking: Mapping[str, Any] | None = None) -> None:
         """`options`: flags of `kind create cluster`. `networking`: overrides that section of cluster.yaml."""

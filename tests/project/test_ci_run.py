@@ -79,7 +79,8 @@ def ci(tmp_path: Path) -> Ci:
 
 def matrix(workflow: str) -> list[str]:
     jobs = yaml.safe_load((ROOT / f".github/workflows/{workflow}.yaml").read_text())["jobs"]
-    return jobs["target"]["strategy"]["matrix"]["target"]
+    matrices = [job["strategy"]["matrix"] for job in jobs.values() if "strategy" in job]
+    return [target for each in matrices for target in each["target"]]
 
 
 def test_the_summary_names_what_did_not_run_and_ends_with_that_of_make_test(ci: Ci):
