@@ -13,7 +13,7 @@ import pytest
 from e2e.kind import package
 
 ROOT = Path(__file__).parents[2]
-UTILITIES = "basename bash cat cksum cut dirname grep make mktemp rm sed tee"
+UTILITIES = "basename bash cat cksum cut dirname grep make mktemp realpath rm sed tee"
 CREATE = "kind create cluster --config=e2e/kind/cluster.yaml"
 DOCKER_WITHOUT_REGISTRY = 'case "$*" in *-slim) exit 1; esac'
 KIND_WITHOUT_REGISTRY = 'case "$*" in create*.yaml) echo "ERROR: failed to pull image" >&2; exit 1; esac'
@@ -100,6 +100,17 @@ def machine(tmp_path):
 )
 def test_what_is_no_package_is_refused(machine, path):
     assert f"SERVICE={path}: not a wheel, nor a folder with" in machine.make("kind-up", f"SERVICE={path}")
+
+
+def test_the_wheel_behind_a_link_is_installed_in_a_container_that_is_removed_after_a_failure(machine):
+    own = wheel(machine.folder, "own")
+    (machine.folder / "latest.whl").symlink_to(own)
+    machine.fake("bin/docker", "case $1 in create) echo c1;; start) echo bad package >&2; exit 1; esac")
+
+    assert machine.make("kind-up", "SERVICE=latest.whl") == "bad package"
+    assert machine.calls("docker cp") == [f"docker cp {own} c1:/service/"]
+    assert machine.calls("docker rm") == ["docker rm --force c1"]
+    assert machine.calls("kind") == []
 
 
 @pytest.mark.parametrize("target", ["kind-up", "kind-down", "e2e-kind"])
