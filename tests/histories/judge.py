@@ -14,7 +14,7 @@ from tests.histories.model.config import DEFAULT, Config, Grade
 from tests.histories.model.paths import CallerRange, forwarded_paths, paths, service_dialled_by
 from tests.histories.model.probes import Probe
 from tests.histories.model.routes import route
-from tests.histories.model.services import selected_pods
+from tests.histories.model.services import selected_pods, service_of
 from tests.histories.steps import Finding
 
 _MIXTURES = 3_000
@@ -206,6 +206,9 @@ class Judge:
                 return "a revoked flow goes on"
             if not flow.is_client_reset and self._has_lost_only_its_backend(flow):
                 return self._unless_excused(flow, "the client of a removed backend is not reset")
+        elif flow.probe.protocol == "tcp" and self._has_other_service(flow, self._timeline.now):
+            if tick in (flow.request_tick, flow.reply_tick):
+                return "a connection to an endpoint's former Service goes on"
         elif flow.probe.protocol == "tcp" and self.was_always_allowed(flow):
             if flow.is_client_reset or flow.is_server_reset:
                 return self._unless_excused(flow, "an allowed connection is reset")
@@ -214,11 +217,26 @@ class Judge:
         return None
 
     def was_always_allowed(self, flow, configs=None):
+        if any(self._has_other_service(flow, config) for config in self._timeline.recent):
+            return False
         grades = (
             self._grade(config, flow.probe, flow.receiver, flow.source)
             for config in configs or self._timeline.recent
         )
         return all(grade == Grade.MUST for grade in grades)
+
+    def _has_other_service(self, flow, config):
+        """Whether the VpcEndpoint that a flow has dialled leads elsewhere than when the nodes last agreed.
+        That ends its connections, even if both Services have the same backends.
+        """
+        client = self._timeline.pods.get(flow.probe.sender)
+        cluster_ips = set()
+        for version in self._timeline.recent[0], config:
+            for endpoint in version.of_vpc("VpcEndpoint", client.vpc if client else DEFAULT):
+                service = service_of(version, endpoint)
+                if service and endpoint.spec["address"] == flow.probe.address:
+                    cluster_ips.add(service.spec["clusterIP"])
+        return len(cluster_ips) > 1
 
     def _is_denied(self, flow):
         now = self._timeline.now

@@ -166,3 +166,17 @@ def test_the_reader_of_a_removed_backend_must_be_reset(example, judge):
 
     flow.is_client_reset = True
     assert judge.held_difference(flow, tick=2, healed_tick=2) is None
+
+
+def test_a_connection_must_end_if_its_endpoint_gets_another_service_with_the_same_backend(example, judge):
+    example.put("Vpc", "red", {"service": {"internal": True}, "endpointPool": {"cidrs": ["10.90.0.0/28"]}})
+    example.put("Service", "red/twin", {"vpc": "red", "app": "web", "clusterIP": "10.96.0.21"})
+    example.put("VpcEndpoint", "e", endpoint_spec("red", "red"))
+    example.mark_settled()
+    flow = flow_to(example, "10.90.0.2", 80, role="held")
+    assert judge.held_difference(flow, tick=2, healed_tick=2) == "an allowed connection hangs"
+
+    twin = {"service": {"namespace": "red", "name": "twin"}}
+    example.put("VpcEndpoint", "e", endpoint_spec("red", "red") | twin)
+    assert "former Service goes on" in judge.held_difference(flow, tick=1, healed_tick=1)
+    assert judge.held_difference(flow, tick=2, healed_tick=2) is None
