@@ -53,6 +53,7 @@ def queries(draw: st.DrawFn) -> bytes:
 
 def ask(world: DnsCluster, wire: bytes, tenant: TenantId, tcp: bool) -> tuple[Any, Counter[str]]:
     world.events.clear()
+    world.resolver._rng.seed(1)  # several records are shuffled anew for each answer
     return world.raw(wire, tenant, tcp=tcp), world.events.copy()
 
 
