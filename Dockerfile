@@ -30,6 +30,8 @@ COPY constraints.txt ./
 COPY e2e/kind/package.py e2e/kind/
 COPY scripts/oci_archive.py scripts/
 ENV PYTHONPATH=/source
+# Podman makes the working directory only when a container starts, and the package is copied there before that.
+RUN mkdir /service
 WORKDIR /service
 ENTRYPOINT ["python3", "-P", "-m", "e2e.kind.package"]
 
