@@ -194,7 +194,7 @@ class Draw:
                 yield ["delete", "VpcEndpoint", endpoint.name]
         for service in before.all("Service"):
             if vpc in service.spec["consumers"]:
-                yield self._edit("Service", service.name, shared=False, consumers=[])
+                yield ["put", "Service", service.name, service.spec | {"shared": False, "consumers": []}]
         yield from self._delete_tenant(vpc, ["Service"])
 
         yield ["put", "Vpc", vpc, before.spec("Vpc", vpc)]

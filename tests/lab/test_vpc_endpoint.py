@@ -284,7 +284,8 @@ def test_each_reason_and_its_effect_on_packets(lab: EndpointLab, case: Case):
 
 def documented(reason: str) -> str:
     """Return what docs/reference/networks.md says about new connections."""
-    (row,) = (line for line in PAGE.splitlines() if line.startswith("| `") and f"`{reason}`" in line)
+    table = PAGE.partition("## Conditions of a VpcEndpoint")[2]
+    (row,) = (line for line in table.splitlines() if line.startswith("| `") and f"`{reason}`" in line)
     return row.split("|")[3]
 
 
