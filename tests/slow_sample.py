@@ -21,6 +21,7 @@ ALWAYS = {
     "lab/test_handover.py",
     # The isolation of tenants and of untrusted code
     "lab/test_hostile_pod.py",
+    "lab/test_routers.py",
     "lab/test_service_state.py",
     "lab/test_strict_lab.py",
     "packetplane",
