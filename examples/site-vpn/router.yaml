@@ -1,46 +1,46 @@
-# A WireGuard router for the Vpc TENANT. docs/operate/routers.md explains it.
+# A WireGuard router for the Vpc my-tenant. docs/operate/routers.md explains it.
 
 # The router has its own Subnet, so that only it can use the NAT gateway.
 apiVersion: juneau.loutres.me/v1alpha1
 kind: NATGateway
-metadata: {name: TENANT-edge}
-spec: {vpc: TENANT}
+metadata: {name: my-tenant-edge}
+spec: {vpc: my-tenant}
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: RouteTable
-metadata: {name: TENANT-edge}
+metadata: {name: my-tenant-edge}
 spec:
-  vpc: TENANT
+  vpc: my-tenant
   routes:
-  - {dst: 0.0.0.0/0, via: {type: natGateway, natGateway: TENANT-edge}}
+  - {dst: 0.0.0.0/0, via: {type: natGateway, natGateway: my-tenant-edge}}
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Subnet
-metadata: {name: TENANT-edge}
+metadata: {name: my-tenant-edge}
 spec:
-  vpc: TENANT
+  vpc: my-tenant
   cidr: 10.80.1.0/24
-  routeTable: TENANT-edge
+  routeTable: my-tenant-edge
   allowedNamespaces:
-    matchLabels: {kubernetes.io/metadata.name: TENANT-edge}
+    matchLabels: {kubernetes.io/metadata.name: my-tenant-edge}
 ---
 # Give the tenant no role here: Pods of this namespace may be privileged.
 apiVersion: v1
 kind: Namespace
 metadata:
-  name: TENANT-edge
-  labels: {juneau.loutres.me/subnet: TENANT-edge, pod-security.kubernetes.io/enforce: privileged}
+  name: my-tenant-edge
+  labels: {juneau.loutres.me/subnet: my-tenant-edge, pod-security.kubernetes.io/enforce: privileged}
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: vpn, namespace: TENANT-edge}
+metadata: {name: vpn, namespace: my-tenant-edge}
 spec:
   clusterIP: None
   selector: {app: vpn}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: vpn, namespace: TENANT-edge}
+metadata: {name: vpn, namespace: my-tenant-edge}
 spec:
   # Two Pods with one key would take the tunnel from each other.
   replicas: 1

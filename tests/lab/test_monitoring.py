@@ -220,12 +220,12 @@ def test_the_page_in_a_browser(shared: LabCli, address: str, require: Require):
 
     with Browser() as browser:
         browser.get(address)
-        shows("#verdict.good", "All services are up. 2 services in 3 Subnets")
+        shows("#verdict.good", "All services are up. 3 services in 3 Subnets")
         with load(shared) as port:
             shows("#verdict.warn", "dns.ignored in VPC green: not a DNS query")
             shows("#requests p span", r"^\d\d$")
             shows("#open p span", "^1$")
-            shows("#subnets tbody tr", r"^green-net green 10.80.0.0/24 dns ?echo \d\d 1 \d\d\n")
+            shows("#subnets tbody tr", r"^green-net green 10.80.0.0/24 dns ?echo ?shop \d\d 1 \d\d\n")
             shows("#connections", rf"default/b green echo 10.80.0.10:{port} → .* established \d+ kbit/s")
         browser.find_element("id", "filter").send_keys("blue")
         assert browser.texts("#subnets td b") == ["blue-net"]
