@@ -20,9 +20,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
-from hypothesis import currently_in_test_context, reject
+from hypothesis import reject
 from hypothesis import strategies as st
-from hypothesis.control import current_build_context
+from hypothesis.internal.conjecture import junkdrawer
 from hypothesis.stateful import RuleBasedStateMachine, StateMachineMeta, precondition, rule
 
 from juneau.netstack.types import SECOND
@@ -46,7 +46,6 @@ _EDGE: Final = 64
 """The number of bytes at either end of a request that are sent one by one when it is cut byte by byte. It is
 also the largest offset that the built-in rules draw.
 """
-_OWN_TIME: Final = "execute:server"
 
 
 def _check_amount(what: str, amount: float) -> None:
@@ -138,14 +137,17 @@ class Connection:
 
 @contextlib.contextmanager
 def _outside_deadline() -> Iterator[None]:
-    """Count the time in this context as a rule's run time, which Hypothesis exempts from its deadline."""
+    """Count the time in this context as garbage collection, which Hypothesis exempts from its deadline.
+
+    It has no public way for that. The time of draws is exempt too, but would fail a health check.
+    """
+    before = getattr(junkdrawer, "_gc_cumulative_time", None)
     began = time.perf_counter()
     try:
         yield
     finally:
-        if currently_in_test_context():
-            times = getattr(current_build_context().data, "_stateful_run_times", {})
-            times[_OWN_TIME] = times.get(_OWN_TIME, 0.0) + time.perf_counter() - began
+        if before is not None:
+            junkdrawer._gc_cumulative_time = before + time.perf_counter() - began
 
 
 class _ClosedIfInitFails(StateMachineMeta):

@@ -95,5 +95,9 @@ if sys.platform == "linux":
     sys.modules["_scproxy"] = types.SimpleNamespace(
         _get_proxies=dict, _get_proxy_settings=lambda: {"exclude_simple": False}
     )
+    # httpx2 imports truststore, which would load Apple's frameworks.
+    sys.modules["truststore._macos"] = types.SimpleNamespace(
+        _configure_context=None, _verify_peercerts_impl=None
+    )
     ctypes.CDLL, sys.platform, platform.system = Library, "darwin", lambda: "Darwin"
     sys.addaudithook(hide_proc)

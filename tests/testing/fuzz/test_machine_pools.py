@@ -98,9 +98,10 @@ def test_fastapis_thread_is_awaited_only_once_and_a_stuck_one_is_a_leak(machine_
     machine_class.server = lambda: uvicorn.run(app, host="0.0.0.0", port=80, log_level="error")
     request = b"GET /?stuck=%d HTTP/1.1\r\nHost: server\r\n\r\n"
 
-    # uvicorn has ten timers a second, and the first example waits twice for 650 s.
-    first = run_example(machine_class, request % 0)
-    assert run_example(machine_class, request % 0) < first / 10
+    # uvicorn has ten timers a second, so waiting twice for 650 s takes at least 13,000 iterations. The first
+    # example is no measure of that, because the idle threads of anyio 4.17 end by themselves.
+    run_example(machine_class, request % 0)
+    assert run_example(machine_class, request % 0) < 1_300
 
     with pytest.raises(AssertionError, match="leaks: "):
         run_example(machine_class, request % 1)

@@ -101,7 +101,9 @@ def test_a_drawn_schedule_prints_as_its_code_and_can_be_injected(schedule):
     ],
 )
 def test_a_schedule_shrinks_to_the_one_fault_that_a_program_notices(is_wrong, kind):
-    (fault,) = find(SCHEDULES, lambda schedule: is_wrong(*lookups(*schedule)[0]), settings=FIXED)
+    # One schedule in about 1,000 delays the first lookup that long. The search stops at the first.
+    budget = settings(FIXED, max_examples=10_000)
+    (fault,) = find(SCHEDULES, lambda schedule: is_wrong(*lookups(*schedule)[0]), settings=budget)
     assert (type(fault), fault.name, fault.at, fault.until) == (kind, "db", 0, 0.1)
 
 
