@@ -6,7 +6,7 @@ import pkgutil
 import tomllib
 from collections.abc import Iterator
 from enum import Enum
-from typing import Any, Final, Literal, get_args, get_origin
+from typing import Any, Final
 
 import typer.main
 
@@ -41,27 +41,16 @@ def _command(name: str, command: Any) -> Iterator[tuple[str, Entries]]:
 
 
 def _parameter(parameter: Any) -> Entries:
-    kind = parameter.type_descriptor.annotation
-    if get_origin(kind) is list:
-        [kind] = get_args(kind)
-    default = parameter.default
+    kind, default = parameter.type, parameter.default
     default = default.value if isinstance(default, Enum) else default
     found = {
         "takes": "nothing" if getattr(parameter, "is_flag", False) else "a value",
-        "type": ["number"] if kind in (int, float) else None,
-        "enum": _choices(kind),
+        "type": ["number"] if kind.name.startswith(("int", "float")) else None,
+        "enum": [getattr(each, "value", each) for each in getattr(kind, "choices", ())],
         "multiple": parameter.multiple or parameter.nargs == -1 or None,
         "envvar": [parameter.envvar] if isinstance(parameter.envvar, str) else parameter.envvar,
-        "minimum": parameter.min,
-        "maximum": parameter.max,
+        "minimum": getattr(kind, "min", None),
+        "maximum": getattr(kind, "max", None),
         "default": default if isinstance(default, str | int | float) else None,
     }
     return {key: value for key, value in found.items() if value not in (None, [], "")}
-
-
-def _choices(kind: Any) -> list[object]:
-    if get_origin(kind) is Literal:
-        return list(get_args(kind))
-    if isinstance(kind, type) and issubclass(kind, Enum):
-        return [each.value for each in kind]
-    return []
