@@ -11,7 +11,7 @@ from pathlib import Path
 from tests import tiers
 
 NIGHTLY = tiers.TESTS / "nightly.txt"
-NIGHTLY_SHARE = 0.6
+NIGHTLY_SHARE = 0.5
 """Of the slow tier's time. Unlike a limit in seconds, it gives a similar list on a faster machine."""
 ALWAYS = {
     # What releases have promised
