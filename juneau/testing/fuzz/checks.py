@@ -147,8 +147,11 @@ class Judge:
         """
         self._cpu_s = cpu_s
         self._suspicious_s = 0.3
+        """The CPU seconds at one virtual instant after which a first run suspects an endless loop."""
         self._certain_s = HANG_S
+        """The CPU seconds after which a second run confirms that loop."""
         self._kept: Counter[str] = Counter()
+        """How many resources of each kind may stay: those of a pool, or `REPORTED` for a known leak."""
         self._patterns: dict[Case, Pattern] = {}
         self._learned: set[tuple[Steps, int]] = set()
         self._traces: dict[Steps, Trace] = {}
@@ -591,7 +594,10 @@ class Judge:
         if details:
             traces = [each.trace for each in observed.raised + observed.raised_later if each.is_uncaught]
             details = "\n".join([details, *traces[:2]])
-            yield Problem("next-client", "", NOT_SERVED, details, evidence=self._is_missing(reply))
+
+            # This tells the finding's script whether to look for a missing reply, or for any difference.
+            is_missing = self._is_missing(reply)
+            yield Problem("next-client", "", NOT_SERVED, details, evidence=is_missing)
 
     def _exceptions_for_next_client(self, observed: Observations) -> Iterator[Problem]:
         if not self.repeats:
@@ -688,6 +694,7 @@ class Judge:
         if shape.is_damaged or shape.is_truncated:
             is_refusal = raised.refuses_bad_input(
                 is_answered=_is_answered(raised, replies) or self._would_be_answered(case, raised),
+                # With input that is only truncated, the client's leaving is the fault under test.
                 has_client_left=shape.is_damaged and replies[0].left_at <= raised.at,
             )
         else:
@@ -883,8 +890,10 @@ class Judge:
             return ""
         pattern = self._for_later_clients()
         if not self.repeats:
-            return "" if reply.data else _both(pattern.example, reply)
-        is_wrong = pattern.is_cut_short(reply.data) or self._has_stored_nothing(case, shape, first)
+            # The replayed session fails even on a fresh server, so any reply is enough.
+            is_wrong = not reply.data
+        else:
+            is_wrong = pattern.is_cut_short(reply.data) or self._has_stored_nothing(case, shape, first)
         return _both(pattern.example, reply) if is_wrong else ""
 
     def _is_missing(self, reply: Reply) -> bool:

@@ -211,7 +211,8 @@ def apply(data: bytes, edit: Edit, *, with_lengths: bool) -> bytes:
     """
     result = data[: edit.start] + edit.new[:_MAX_SIZE] + data[edit.end :]
     if with_lengths:
-        # The last field comes first: a further digit in it moves no earlier field, but counts for that.
+        # A decimal length may gain or lose a digit. Going from the last field to the first keeps the
+        # offsets of the earlier fields valid, and lets them count that digit too.
         for field in _covering(data, edit):
             result = result[: field.start] + field.grown(len(result) - len(data)) + result[field.end :]
     return result
@@ -317,8 +318,8 @@ class Mutator:
         the server's code, such as another command. Each word gets up to `_NEAREST` replacements.
 
         For a line's first word, further edits also drop the rest of the line, or make the old word the only
-        argument. In a binary message, each of the first 8 bytes that is not text is also replaced by numbers
-        from the server's code.
+        argument. In a binary message, each of the first 8 bytes is also replaced by numbers from the
+        server's code, unless it and the next are letters.
         """
         if _BINARY.search(data[:_HEADER]):  # its words are the numbers in its header
             codes = [number for number in self._dictionary.numbers if 0 < number < 256][: 2 * _NEAREST]

@@ -169,8 +169,10 @@ def _reply_size(outcome: Outcome) -> int:
 def _record(
     target: Target, steps: Steps | None, failure_of: Callable[[Outcome], str]
 ) -> tuple[Target, Outcome]:
-    """Run `steps`, or with None the user's client. Return the outcome after the completed target: with the
-    server's port and protocol, and as a service if it works only so.
+    """Run `steps`, or the user's client if they are None. Return the updated target and the outcome.
+
+    That target has the server's port and protocol. A coroutine function that fails as a plain server is
+    tried again as a service, which then replaces it in the target.
     """
 
     def plain(server: Any) -> Outcome:

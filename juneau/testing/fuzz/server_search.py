@@ -99,6 +99,8 @@ class ServerSearch(Search[Case]):
                 )
         if not self.session.reply_size:
             self.report.notes.append("The session has no reply, so none was compared.")
+
+        # With None as its steps, a case runs the user's own client instead of the recording.
         self.plain = Case(self.session.steps if judge.repeats else None)
 
     def finish(self) -> Report:
@@ -182,8 +184,8 @@ class ServerSearch(Search[Case]):
     def _add_families(self, seed: int | None) -> Cases:
         session = self.session
         cases = Cases(session, seed or 0, self.program, pipelines=self.judge.accepts_pipelining())
-        general = cases.families()
-        families = [*general[:1], *self._families_of_checks(), *general[1:]]
+        whole_messages, *others = cases.families()
+        families = [whole_messages, *self._families_of_checks(), *others]  # in the order of their first turns
         if session.messages:
             families.append(cases.endless())
 
@@ -193,7 +195,7 @@ class ServerSearch(Search[Case]):
             families.insert(0, on_the_link(self.plain.steps, self._packets))
 
         is_large = len(session.data) + session.reply_size >= NEXT_BYTES
-        if is_large:
+        if is_large:  # the transfer costs more than a server's start, so a batch would save little
             families = [family._replace(may_batch=False) for family in families]
         self._add(families)
         return cases

@@ -128,7 +128,9 @@ class CallsJudge:
         self.runs = self.work = self.server_failures = 0
         self._cpu_s = plain.cpu_s
         self._suspicious_s = 0.3
+        """The CPU seconds at one virtual instant after which a first run suspects an endless loop."""
         self._certain_s = HANG_S
+        """The CPU seconds after which a second run confirms that loop."""
         self._controls: dict[tuple[Faults, float], list[Result]] = {}
         self._traces: dict[Faults, Trace] = {}
         self._requests: dict[int, tuple[dict[bytes, int], int]] = {}
@@ -211,7 +213,9 @@ class CallsJudge:
         so_far = [result for result in results if result.call <= problem.evidence.call]
         raised = [error for each in so_far for error in each.raised_in_background if error.root not in usual]
         causes = [error for error in raised if error.is_uncaught]
-        if problem.origin.startswith("reader"):  # it may have logged the exception, and then returned
+        if problem.origin.startswith("reader"):
+            # The task or thread that reads replies may have logged an exception, and then returned.
+            # So if none is uncaught, the latest logged one is blamed.
             causes += reversed(raised)
 
         problem = problem.with_tracebacks(causes + raised, "In the background, the client")
@@ -494,6 +498,9 @@ class CallsJudge:
 
         if fault.kind == "mutate" and kinds_for_garbage:
             return raised.kind in kinds_for_garbage
+
+        # An inserted or repeated reply is no error reply, so the client has rejected it as unexpected.
+        # A mutation counts as noticed too if garbage raises nothing to compare with.
         return True
 
     def _is_callers(self, raised: Raised, result: Result) -> bool:
@@ -540,6 +547,7 @@ class CallsJudge:
             elif not self._has_failed(result):
                 yield from self._wrong_value(case, result, results)
             elif self.strict and isinstance(result.error, Raised):
+                # After these faults, only a programming error is a `Raised`. Other errors are strings.
                 raised = result.error
                 summary = f"a call fails with {raised.summary}"
                 yield Problem("exceptions", raised.origin, summary, raised.trace, evidence=result)
@@ -574,9 +582,13 @@ class CallsJudge:
 
     def _waits_for_timeout(self, case: Faults, results: list[Result]) -> Iterator[Problem]:
         for fault in case:
+            if fault.times > 1:
+                continue  # after repeated failures, the client may back off
             for result in results:
-                if result.call != fault.call or result.ended_s is None or fault.times > 1:
+                if result.call != fault.call or result.ended_s is None:
                     continue
+
+                # Only the wait after the end is needless, but the timeout runs from the call's start.
                 waited_s = result.seconds - result.ended_s
                 if waited_s > self._limit_s(case) and self._has_timed_out(result, result.seconds):
                     summary = "a call waits for its timeout although its connection has ended"

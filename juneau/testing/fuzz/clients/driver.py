@@ -140,9 +140,12 @@ class Relay:
     def __init__(self, server: tuple[str, int], timing: Timing) -> None:
         self.timing = timing
         self._server = server
-        self.result = self.idle = Result(0, 0)
+        self.idle = Result(0, 0)
+        """The placeholder that records the traffic between calls."""
+        self.result = self.idle
         self.began = 0.0
         self.paused = 0
+        """The number of replies that a fault holds back at present."""
         self.has_dropped = False
         self.fault: CallFault | None = None
         self.cancel: Callable[[], object] = lambda: None
