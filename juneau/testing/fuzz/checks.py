@@ -725,7 +725,8 @@ class Judge:
         if not self.session.udp:
             steps.append(Shutdown())
         steps.append(Receive(MIB))
-        control = self._run(Case(tuple(steps)), next_client=Case(()), hang_s=self._suspicious_s).observed
+        hang_s = self._suspicious_s + 3 * self._cpu_s
+        control = self._run(Case(tuple(steps)), next_client=Case(()), hang_s=hang_s).observed
 
         for again in control.raised:
             if again.origin == raised.origin and _is_answered(again, control.replies):

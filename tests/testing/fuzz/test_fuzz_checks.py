@@ -146,6 +146,23 @@ def test_a_handler_that_catches_logs_and_replies_has_refused_also_if_the_client_
 
 
 @pytest.mark.slow
+def test_a_server_that_computes_for_long_gets_the_time_to_refuse(run):
+    async def handle(reader, writer):
+        line = await reader.readline()
+        await asyncio.sleep(0.1)
+        until_s = os.times().user + 0.8
+        while os.times().user < until_s:  # as for the hash of a password
+            sum(range(10_000))
+        try:
+            writer.write(line.split(b"=")[1])
+        except Exception:  # noqa: BLE001 (as users write it)
+            servers.log.exception("failed")
+            writer.write(b"error\n")
+
+    run(streams(handle), session=[A, Receive(2, 100_000)], steps=[Send(b"a1\n"), CUT, Abort()])
+
+
+@pytest.mark.slow
 def test_silence_after_one_other_word_is_listed_and_counts_if_strict(run):
     def reply(line):
         return {b"GET": b"value\n", b"HELP": b"text\n"}.get(line.split(b" ")[0], b"")
