@@ -1,7 +1,13 @@
 """`kubectl juneau audit` names each setting of Cilium that breaks juneau, with the value to set."""
 
+import io
+import json
+from contextlib import contextmanager
+from zipfile import ZipFile
+
 import pytest
 
+from juneau.cli.kubectl import sysdump
 from juneau.cli.kubectl.cluster_client import Forbidden
 from tests.cli.simulated_cluster import world
 
@@ -18,7 +24,8 @@ def config_map(options, namespace="cilium"):
     return made
 
 
-def audit(list_config_maps, *objects):
+@contextmanager
+def cluster_with(list_config_maps, *objects):
     with world() as cluster:
         stored_items = cluster.items
 
@@ -30,6 +37,11 @@ def audit(list_config_maps, *objects):
             return stored_items(kinds, *options)
 
         cluster.items = items
+        yield cluster
+
+
+def audit(list_config_maps, *objects):
+    with cluster_with(list_config_maps, *objects) as cluster:
         return cluster.run("audit")
 
 
@@ -71,3 +83,15 @@ def test_the_config_map_of_a_tenant_is_ignored():
     report = audit(lambda: [config_map("cni-exclusive=true", "ada")], tenant)
 
     assert "cilium" not in str((report.facts, report.problems))
+
+
+def test_a_sysdump_has_the_conflicts_but_no_other_option(monkeypatch):
+    monkeypatch.setattr(sysdump, "_sources", lambda cluster: [("versions.txt", str)])
+    file = io.BytesIO()
+    with cluster_with(lambda: [config_map("cni-exclusive=true token=secret")]) as cluster:
+        assert sysdump.write(cluster, file) == []
+
+    with ZipFile(file) as archive:
+        [problem] = json.loads(archive.read("audit.json"))
+    assert CNI in problem["advice"]
+    assert "secret" not in str(problem)

@@ -13,7 +13,7 @@ from typing import IO, Any, Final
 from zipfile import ZIP_DEFLATED, ZipFile
 
 from juneau import __version__
-from juneau.cli.kubectl import describe
+from juneau.cli.kubectl import cilium_settings, describe
 from juneau.cli.kubectl.cluster_client import (
     DAEMON,
     SYSTEM,
@@ -49,13 +49,19 @@ def write(cluster: Cluster, file: IO[bytes]) -> list[str]:
     """
     sources = dict(_sources(cluster))
     found = for_each(list(sources), lambda name: sources[name]())
-    found |= for_each(["audit.json"], lambda _: [each.to_json() for each in describe.audit(cluster)])
+    found |= for_each(["audit.json"], lambda _: _audit(cluster))
     errors = [f"{name}: {each}" for name, each in found.items() if isinstance(each, ClusterError)]
     with ZipFile(file, "w", ZIP_DEFLATED) as archive:
         for name, each in (found | {"errors.txt": "\n".join(errors)}).items():
             if not isinstance(each, ClusterError):
                 archive.writestr(name, each if isinstance(each, str) else json.dumps(each, indent=2))
     return errors
+
+
+def _audit(cluster: Cluster) -> list[object]:
+    of_objects = list(describe.audit(cluster))
+    _, of_cilium = cilium_settings.find(cluster)
+    return [each.to_json() for each in of_cilium + of_objects]
 
 
 def _sources(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
