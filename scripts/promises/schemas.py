@@ -1,4 +1,4 @@
-"""The values of the chart and the fields of the resources, and the rule for when a schema got narrower.
+"""The values of the charts and the fields of the resources, and the rule for when a schema got narrower.
 
 Commands, JSON output, metrics and routes are described with the same keywords, so the same rule judges them.
 """
@@ -17,6 +17,7 @@ from juneau.services.load import own_services
 from scripts.promises import ROOT, Entries
 
 _CHART: Final = ROOT / "deploy/chart"
+_TENANT_CHART: Final = ROOT / "deploy/tenant"
 _CHOICES: Final = ("type", "enum")
 """Keywords whose lists may grow compatibly. If the keyword is absent, every value is allowed."""
 _DEMANDS: Final = ("required", "rules")
@@ -63,10 +64,14 @@ def _narrowed(key: str, old: Any, new: Any) -> str:
 
 
 def chart() -> Entries:
-    schema = json.loads((_CHART / "values.schema.json").read_text())
-    found = dict(_fields("values", schema, schema.get("definitions", {})))
-    templates = "".join(path.read_text() for path in (_CHART / "templates").iterdir())
-    values = _read(_CHART / "values.yaml")
+    return _values("values", _CHART) | _values("tenant", _TENANT_CHART)
+
+
+def _values(prefix: str, folder: Path) -> Entries:
+    schema = json.loads((folder / "values.schema.json").read_text())
+    found = dict(_fields(prefix, schema, schema.get("definitions", {})))
+    templates = "".join(path.read_text() for path in (folder / "templates").iterdir())
+    values = _read(folder / "values.yaml")
     for name, entry in found.items():
         default = _at(values, name.split(".")[1:])
         if default is not None and not any(other.startswith(f"{name}.") for other in found):

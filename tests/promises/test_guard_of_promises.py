@@ -11,7 +11,7 @@ from scripts.promises import python_api, schemas
 from tests.doc_blocks import ROOT
 
 RELEASES, RELEASE = "tests/promises/releases", "129327f"
-COPIED = ("juneau", "bpf", "deploy/chart", "examples", "scripts/promises", RELEASES)
+COPIED = ("juneau", "bpf", "deploy/chart", "deploy/tenant", "examples", "scripts/promises", RELEASES)
 
 
 class Copy:
@@ -78,6 +78,17 @@ def test_it_fails_for_each_break_and_for_no_addition(copy):
             " chart: values.old: removed",
         },
     )
+
+
+def test_the_values_of_the_tenant_chart_are_guarded(tmp_path, monkeypatch):
+    promised = schemas.chart()
+    changed = shutil.copytree(ROOT / "deploy/tenant", tmp_path / "tenant")
+    values = changed / "values.yaml"
+    values.write_text(values.read_text().replace("role: edit", "role: view"))
+    monkeypatch.setattr(schemas, "_TENANT_CHART", changed)
+
+    [broken] = schemas.breaks(promised, schemas.chart())
+    assert broken.startswith("tenant.role: default")
 
 
 @pytest.mark.root
