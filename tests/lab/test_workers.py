@@ -21,6 +21,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
+from tests.lab import labcli
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
 from tests.lab.workers_lab import (
@@ -152,6 +153,29 @@ def test_a_worker_cannot_send_through_the_overlay_to_other_nodes(tmp_path: Path)
         lab.up(TWO_VPCS + pod("blue1", "blue"), *SERVICES[:2])
         assert run(lab, send % 14788) == "1"
         assert "PermissionError" in run(lab, send % 14789)
+
+
+def test_paths_with_symbolic_links_work_in_the_sandbox_and_show_nothing_more(tmp_path, monkeypatch):
+    (tmp_path / "venv").symlink_to(sys.prefix)
+    monkeypatch.setattr(labcli, "JUNEAU", [str(tmp_path / "venv/bin/python"), *labcli.JUNEAU[1:]])
+    (tmp_path / "v1").mkdir()
+    (tmp_path / "v1/allowed").write_text("text")
+    (tmp_path / "v1/private").touch()
+    current = tmp_path / "current"
+    current.symlink_to("v1")
+
+    lab = LabCli(tmp_path / "lab")
+    manifests = lab.write(TWO_VPCS + pod("blue1", "blue"))
+    try:
+        options = (*SERVICES[:2], f"--allow-read={current}/allowed")
+        lab.run_cold("lab", "up", "--detach", "-f", manifests, *options, check=True)
+
+        assert run(lab, "import pytest; result = pytest.__file__").startswith(str(tmp_path / "venv"))
+        assert run(lab, f"result = open('{current}/allowed').read()") == "text"
+        assert run(lab, f"import os; result = os.listdir('{current}')") == "['allowed']"
+        assert "NXDOMAIN" in lab.ok_in_pod("blue1", "dig", "none.default.svc.cluster.local")
+    finally:
+        lab.run("lab", "down")
 
 
 def test_the_children_of_a_worker_share_its_memory(shared: LabCli) -> None:

@@ -18,12 +18,17 @@ ON_DISK: Final = (Path("/tmp"), Path("/var/tmp"))
 WRITABLE: Final = (*ON_DISK, Path("/dev/shm"))
 
 
+def real_paths(more: Iterable[Path]) -> dict[Path, Path]:
+    """Map each of Python's paths and of `more` that exists to the same without symbolic links."""
+    python = map(Path, (*sys.path, sys.prefix, sys.base_prefix, sys.exec_prefix))
+    return {each.absolute(): each.resolve() for each in (*python, *more) if each.exists()}
+
+
 def shown(more: Iterable[Path]) -> list[Path]:
     """Return the paths that the process may read: those of the system, those of Python, and `more`. Missing
     paths, and paths inside another one, are left out.
     """
-    python = map(Path, (*sys.path, sys.prefix, sys.base_prefix, sys.exec_prefix))
-    wanted = {each.resolve() for each in (*python, *more) if each.exists()}
+    wanted = set(real_paths(more).values())
     wanted |= {Path(each) for each in SYSTEM if os.path.isdir(each) and not os.path.islink(each)}
     wanted.discard(Path("/"))
     return sorted(each for each in wanted if not wanted & set(each.parents))

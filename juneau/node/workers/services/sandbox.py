@@ -12,7 +12,7 @@ import resource
 import shutil
 import signal
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,7 @@ from juneau.node.base.parent_death import signal_at_end
 from juneau.node.workers import nameservers, state_directories
 from juneau.node.workers.messages import Profile, Sandbox
 from juneau.node.workers.services import temporary_disk
-from juneau.node.workers.visible_files import ETC, ON_DISK, SYSTEM, WRITABLE, shown
+from juneau.node.workers.visible_files import ETC, ON_DISK, SYSTEM, WRITABLE, real_paths, shown
 from juneau.services import secret_files
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,9 @@ def enter(sandbox: Sandbox, profile: Profile) -> None:
     """Confine the current process to the sandbox, for good. Raises OSError."""
     os.umask(0o022)
     cwd = os.getcwd()
-    visible = shown((*sandbox.sources, *sandbox.readable))
+    of_package = (*sandbox.sources, *sandbox.readable)
+    visible = shown(of_package)
+    real_by_given = real_paths(of_package)
     flags = namespaces.CLONE_NEWNS | namespaces.CLONE_NEWIPC
     if not sandbox.has_network:
         flags |= namespaces.CLONE_NEWNET
@@ -63,6 +65,7 @@ def enter(sandbox: Sandbox, profile: Profile) -> None:
     mounts.keep_mounts_here()
     _build(sandbox, visible, profile)
     os.chroot(sandbox.place)
+    _add_links(real_by_given)  # only now, so that no link on the way leads out of the sandbox
     os.chdir(cwd if os.path.isdir(cwd) else "/")
     os.environ["HOME"] = _HOME
     for name in ("USER", "LOGNAME", "TMPDIR"):  # those of the daemon are wrong here
@@ -108,6 +111,18 @@ def _build(sandbox: Sandbox, visible: Collection[Path], profile: Profile) -> Non
     (root / "proc").mkdir()
     with suppress(OSError):  # some containers do not permit it; hardly any service needs it
         mounts.mount("proc", str(root / "proc"), "proc", mounts.MS_RDONLY)
+
+
+def _add_links(real_by_given: Mapping[Path, Path]) -> None:
+    """Files are mounted at their real paths. Let a path with a symbolic link, as of a venv, reach them."""
+    for given, real in sorted(real_by_given.items()):
+        if given.exists() or not real.exists():  # the latter is hidden, such as another package's Secret
+            continue
+        try:
+            given.parent.mkdir(parents=True, exist_ok=True)
+            given.symlink_to(real)
+        except OSError:  # a read-only directory has the first of several links
+            log.warning("services cannot follow the symbolic links of %s (use %s)", given, real)
 
 
 def _mount_temporary(root: Path, disk_bytes: int) -> None:
