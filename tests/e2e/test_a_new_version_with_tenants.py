@@ -30,22 +30,24 @@ PAGE = "docs/operate/tenants.md"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
 # Neither image has the tests' service packages.
 VALUES = {
-    "tenancy": {"strict": True, "addressCheck": True},
+    "tenancy": {"strict": True},
     "services": {},
     "serviceState": {},
     "serviceSecrets": {},
     "serviceAddresses": {},
 }
+CHECKING = {"tenancy": {"strict": True, "addressCheck": True}}
 
 
 @pytest.fixture
-def earlier(cluster, earlier_image, untouched, tmp_path):
+def earlier(cluster, earlier_image, untouched, tmp_path, was_checking):
     """Install the earlier release with the two tenants of the manual. Afterwards, remove juneau."""
     source = tmp_path / "source"
     check_out(source)
     images.tag_tools(cluster, images.PYTHON)
     subprocess.run([ROOT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
-    follow(cluster, "install", folder=source, image={"repository": "juneau", "tag": "earlier"}, **VALUES)
+    values = VALUES | CHECKING if was_checking else VALUES
+    follow(cluster, "install", folder=source, image={"repository": "juneau", "tag": "earlier"}, **values)
     follow(cluster, "tenants", PAGE)
     follow(cluster, "work", PAGE)
     yield cluster
@@ -140,14 +142,15 @@ def _wait_for_one_release(cluster):
 
 
 @pytest.mark.timeout(1500)  # it also builds the earlier image, and purges juneau
-def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one(earlier, say):
+@pytest.mark.parametrize("was_checking", [False, True], ids=["adds the address check", "keeps it"])
+def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one(earlier, was_checking, say):
     old = _start(earlier, "old")
     _expose(earlier)
     before = _tenant_state(earlier)
     assert before["Pod", "old"]["content"]["affinity"].keys() == {"nodeAffinity"}
 
     with _admitting_all_pods(earlier, say):
-        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **VALUES)
+        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **(VALUES | CHECKING))
         _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
@@ -162,8 +165,9 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     for manifest in (old, new):
         earlier.kubectl("apply", "-f=-", text=json.dumps(manifest))
     before = _tenant_state(earlier)
-    for name in ("old", "new"):
-        assert before["Pod", name]["content"]["initContainers"][0]["name"] == "juneau-address-check"
+    assert before["Pod", "new"]["content"]["initContainers"][0]["name"] == "juneau-address-check"
+    of_old = [each["name"] for each in before["Pod", "old"]["content"].get("initContainers", [])]
+    assert of_old == (["juneau-address-check"] if was_checking else [])
 
     # Node pools can change to the operator's key one by one.
     earlier.kubectl(
