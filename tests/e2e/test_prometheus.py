@@ -152,7 +152,18 @@ def test_an_ordinary_pod_reaches_each_replica_at_the_addresses_in_dns(tenant, na
     wait_until(lambda: [line.split()[0] for line in tenant.kubectl(*call).splitlines()] == ["3", "3"])
 
 
-def test_the_pod_monitors_find_all_parts_and_every_alert_has_data(ask):
+def call_an_application(tenant):
+    """Its metrics begin with its first request."""
+    patch = json.dumps({"spec": {"virtualServices": {"website": {"enabled": True}}}})
+    tenant.kubectl("patch", "vpc", NAME, "--type=merge", f"--patch={patch}")
+    path = '-o=jsonpath={.status.services[?(@.name=="website")].address}'
+    address = wait_until(lambda: tenant.kubectl("get", "subnet", NAME, path))
+    call = "exec", HERE, "shop2", "--", "curl", "-s", "-m5", f"http://{address}:8000/"
+    wait_until(lambda: f"shop2 {NAME}" in tenant.kubectl(*call, check=False))
+
+
+def test_the_pod_monitors_find_all_parts_and_every_alert_has_data(tenant, ask):
+    call_an_application(tenant)
     wanted = {"juneau-node": 2, "juneau-controller": 2, "juneau-webhook": 2}
     wait_until(lambda: ask('sum by (job) (up{job=~"juneau-.*"})', "job") == wanted)
     alerts = (ROOT / "docs/operate/monitoring.md").read_text().partition("## Alerts")[2].partition("\n## ")[0]

@@ -127,3 +127,4 @@ def test_revoking_access(juneau):
         for name in ("ada", "bob"):
             juneau.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
         follow(juneau, "uninstall", PAGE)  # bob still has its label
+        juneau.kubectl("delete", "namespace", "juneau-tenants")  # Helm keeps one that it has created

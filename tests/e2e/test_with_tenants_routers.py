@@ -86,6 +86,7 @@ def sites(juneau, strict_tenancy, tmp_path_factory):
 
     juneau.kubectl("delete", "vpcendpoint/ada-web", "dnsrecord/erp", "dnszone/corp", "--ignore-not-found")
     follow(juneau, "remove", PAGE)
+    juneau.kubectl("delete", "namespace", "juneau-tenants")  # Helm keeps one that it has created
     for tenant in SITES:
         juneau.kubectl("wait", "--for=delete", f"vpc/{tenant}")
 
