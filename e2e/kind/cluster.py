@@ -97,6 +97,9 @@ class KindCluster(Client):
         self._engine("run", *options, image, "infinity")
         pid, router = self._inspect(_ROUTER)
         self.router = Host("router", ["nsenter", f"--target={pid}", "--net"])
+        if f"inet {router}/" not in self.router.run("ip", "-4", "address", check=False).stdout:
+            # Here, that pid is another process's, so we could delete this machine's default route.
+            raise Failed(f"{self._kind.engine} runs in another pid namespace or VM (run the tests there)")
         self.router.run("ip", "route", "delete", "default")
         for number, node in enumerate(self.nodes, 1):
             node.run("ip", "route", "replace", "default", "via", router)
