@@ -184,8 +184,10 @@ class ServerSearch(Search[Case]):
     def _add_families(self, seed: int | None) -> Cases:
         session = self.session
         cases = Cases(session, seed or 0, self.program, pipelines=self.judge.accepts_pipelining())
-        whole_messages, *others = cases.families()
-        families = [whole_messages, *self._families_of_checks(), *others]  # in the order of their first turns
+
+        # The first general family, of whole messages, has its turn before those that serve one check.
+        general = cases.families()
+        families = [*general[:1], *self._families_of_checks(), *general[1:]]
         if session.messages:
             families.append(cases.endless())
 
