@@ -1,5 +1,6 @@
 """Reports the version, or a missing extra, when the command's dependencies are not installed."""
 
+import os
 import sys
 from typing import NoReturn
 
@@ -28,4 +29,17 @@ def explain(missing: ModuleNotFoundError, extra: str) -> NoReturn:
     remedy = "install juneau with its dependencies"
     if extra:
         remedy = f"the command needs the extra `{extra}`; in a clone of juneau: pip install '.[{extra}]'"
-    sys.exit(f"error: the Python package {package} is not installed ({remedy})")
+
+    cause = "is not installed"
+    unreadable = next(filter(_is_unreadable, sys.path), None)
+    if unreadable:  # as after root's installation with umask 077, once `juneau run` has dropped privileges
+        cause += f", or it is in {unreadable}, which user {os.geteuid()} cannot read"
+    sys.exit(f"error: the Python package {package} {cause} ({remedy})")
+
+
+def _is_unreadable(directory: str) -> bool:
+    try:
+        os.listdir(directory)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False

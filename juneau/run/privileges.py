@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import juneau
@@ -35,11 +35,12 @@ def drop(confinement: Confinement, code: Iterable[Path]) -> None:
     user = confinement.user
     try:
         if can_make_namespaces():
-            python = (Path(each) for each in (sys.prefix, sys.base_prefix, *sys.path, *juneau.__path__))
+            python = [Path(each) for each in (sys.prefix, sys.base_prefix, *sys.path, *juneau.__path__)]
+            links = [link for each in python if each.exists() for link in _links_in(each)]
             needed = [*python, *code, *confinement.paths, *confinement.profiles]
             if confinement.home is not None:
                 needed.append(confinement.home)
-            reveal([each.resolve() for each in needed if each.exists()], user)
+            reveal([each.resolve() for each in needed if each.exists()] + links, user)
             os.chdir(confinement.cwd)
         user.become()
     except OSError as error:
@@ -54,7 +55,7 @@ def reveal(paths: list[Path], user: User) -> None:
     cannot enter, such as /root. Nothing else in those directories becomes reachable.
 
     It mounts a tmpfs over each such directory, in a new mount namespace of this process, and bind-mounts the
-    paths into it.
+    paths into it. A path that is a symbolic link is copied.
     """
     closed: dict[Path, Path] = {}  # for each path, the first directory above it that the user cannot enter
     for path in paths:
@@ -67,15 +68,30 @@ def reveal(paths: list[Path], user: User) -> None:
         return
     namespaces.unshare(namespaces.CLONE_NEWNS)
     mounts.keep_mounts_here()
-    opened = {path: os.open(path, os.O_PATH) for path in wanted}
+    opened = {path: os.open(path, os.O_PATH | os.O_NOFOLLOW) for path in wanted}
     mask = os.umask(0o022)
     for directory in {closed[path] for path in wanted}:
         mounts.mount("tmpfs", str(directory), "tmpfs", 0, "mode=755,size=1m")
     for path, fd in opened.items():
-        mounts.make_entry(str(path), is_file=not stat.S_ISDIR(os.fstat(fd).st_mode))
-        mounts.mount(f"/proc/self/fd/{fd}", str(path), "none", mounts.MS_BIND | mounts.MS_REC)
+        mode = os.fstat(fd).st_mode
+        if stat.S_ISLNK(mode):
+            # Its target stays as written, because `WriteGuard` checks each link that an import follows.
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.symlink_to(os.readlink("", dir_fd=fd))
+        else:
+            mounts.make_entry(str(path), is_file=not stat.S_ISDIR(mode))
+            mounts.mount(f"/proc/self/fd/{fd}", str(path), "none", mounts.MS_BIND | mounts.MS_REC)
         os.close(fd)
     os.umask(mask)
+
+
+def _links_in(path: Path) -> Iterator[Path]:
+    """Yield the symbolic links that the kernel follows to reach `path`, which must exist."""
+    for each in (*path.parents, path):
+        if each.is_symlink():
+            directory = each.parent.resolve()
+            yield directory / each.name
+            yield from _links_in(directory / each.readlink())
 
 
 def _can_enter(directory: Path, user: User) -> bool:
