@@ -1,7 +1,12 @@
 """`kubectl juneau audit` quotes what a daemon has reported about its CNI plugin, while that matters."""
 
+import io
+import json
+from zipfile import ZipFile
+
 import pytest
 
+from juneau.cli.kubectl import sysdump
 from tests.cli.simulated_cluster import world
 
 QUOTE = "node two has reported: its cause"
@@ -16,7 +21,9 @@ QUOTE = "node two has reported: its cause"
         ("CniConfigurationRemoved", True, [], [QUOTE]),
     ],
 )
-def test_an_event_of_a_node(reason, is_ready, causes, warnings):
+def test_an_event_of_a_node(reason, is_ready, causes, warnings, monkeypatch):
+    monkeypatch.setattr(sysdump, "_sources", lambda cluster: [("versions.txt", str)])
+    dump = io.BytesIO()
     event = {"reason": reason, "message": "its cause", "involvedObject": {"name": "two"}}
     with world() as cluster:
         items = cluster.items
@@ -24,6 +31,9 @@ def test_an_event_of_a_node(reason, is_ready, causes, warnings):
         if not is_ready:
             cluster.down.add("two")
         report = cluster.run("audit")
+        sysdump.write(cluster, dump)
 
     assert [finding["cause"] for finding in report.problems[:1]] == causes
     assert report.facts.get("warning", []) == warnings
+    with ZipFile(dump) as archive:
+        assert [finding["cause"] for finding in json.loads(archive.read("audit.json"))[:1]] == causes

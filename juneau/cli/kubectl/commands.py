@@ -16,8 +16,6 @@ import typer
 from juneau.cli.dns_debug_commands import VpcOption, type_number
 from juneau.cli.kubectl import (
     api_server_backends,
-    cilium_settings,
-    cni_events,
     describe_as_tenant,
     dns_query,
     egress_holders,
@@ -185,10 +183,7 @@ def audit(
     cluster: Cluster = context.obj
     if nodes and no_nodes:
         fail("--node and --no-nodes exclude each other", USAGE)
-    found = list(objects.audit(cluster))
-    cni_warnings, cni_findings = cni_events.find(cluster)
-    cilium_facts, cilium_findings = cilium_settings.find(cluster)
-    found = cilium_findings + cni_findings + found  # they explain why daemons are not ready
+    cni_facts, found = objects.audit_with_cni(cluster)
     compared: list[Fact] = []
     if not no_nodes:
         compared, differences = node_comparison.compare(cluster, _chosen(cluster, nodes))
@@ -200,8 +195,7 @@ def audit(
     counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
     notes = (("note", text) for text in open_vpcs(cluster.objects))
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
-    facts += cilium_facts
-    facts += cni_warnings
+    facts += cni_facts
     facts += preflight_events.warnings(cluster)
     facts += api_server_backends.notes(cluster, cluster.objects.all(Service))
     report([*facts, *objects.almost_full(cluster), *encryption_warning.warnings(cluster)], found, output)

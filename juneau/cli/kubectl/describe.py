@@ -9,6 +9,8 @@ from juneau.base.interruptible_work import finish
 from juneau.cli.kubectl import (
     api_server_backends,
     bandwidth_report,
+    cilium_settings,
+    cni_events,
     object_checks,
     pod_checks,
     pod_denial_events,
@@ -133,6 +135,16 @@ def problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
             yield from pod_checks.not_started(cluster, resource)
         yield from pod_checks.name_server(cluster, resource)
         yield from pod_checks.redirected_probe(cluster, resource)
+
+
+def audit_with_cni(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
+    """Return facts about juneau's CNI plugin and Cilium, and their findings with those of `audit`."""
+    of_objects = list(audit(cluster))
+    cni_warnings, of_cni = cni_events.find(cluster)
+    cilium_facts, of_cilium = cilium_settings.find(cluster)
+
+    # Findings about the plugins come first, because they explain why daemons are not ready.
+    return cilium_facts + cni_warnings, of_cilium + of_cni + of_objects
 
 
 def audit(cluster: Cluster) -> Iterator[Finding]:

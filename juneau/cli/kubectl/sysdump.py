@@ -13,7 +13,7 @@ from typing import IO, Any, Final
 from zipfile import ZIP_DEFLATED, ZipFile
 
 from juneau import __version__
-from juneau.cli.kubectl import cilium_settings, describe
+from juneau.cli.kubectl import describe
 from juneau.cli.kubectl.cluster_client import (
     DAEMON,
     SYSTEM,
@@ -59,9 +59,8 @@ def write(cluster: Cluster, file: IO[bytes]) -> list[str]:
 
 
 def _audit(cluster: Cluster) -> list[object]:
-    of_objects = list(describe.audit(cluster))
-    _, of_cilium = cilium_settings.find(cluster)
-    return [each.to_json() for each in of_cilium + of_objects]
+    _, findings = describe.audit_with_cni(cluster)
+    return [each.to_json() for each in findings]
 
 
 def _sources(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
