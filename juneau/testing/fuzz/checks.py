@@ -181,7 +181,8 @@ class Judge:
     def _run_as(self, kind: Callable[..., Run], plan: object, **changes: Any) -> Outcome:
         """Perform a run of the class `kind`, which takes `plan` in the place of a case."""
         self.runs += 1
-        usual = Conditions(hang_s=HANG_S + 3 * self._cpu_s, reply_limit=2 * self.session.reply_size + MIB)
+        hang_s = changes.pop("hang_s", HANG_S) + 3 * self._cpu_s  # the session's own work is no hang
+        usual = Conditions(hang_s=hang_s, reply_limit=2 * self.session.reply_size + MIB)
         outcome = in_process(functools.partial(kind, self.target, plan, usual._replace(**changes)), None)
         self.work += outcome.work
         return outcome
@@ -193,11 +194,10 @@ class Judge:
         return outcome
 
     def record(self, steps: Steps) -> Outcome:
-        hang_s = self._suspicious_s + 3 * self._cpu_s
-        return self._run(Case(steps), records=True, hang_s=hang_s, reply_limit=LARGEST_CAP)
+        return self._run(Case(steps), records=True, hang_s=self._suspicious_s, reply_limit=LARGEST_CAP)
 
     def program(self, case: Case) -> Program:
-        return self._run(case, profiles=True, hang_s=HANG_S + 10 * self._cpu_s).program
+        return self._run(case, profiles=True, hang_s=HANG_S + 7 * self._cpu_s).program
 
     def observe(self, case: Case, *, is_patient: bool = False, **changes: Any) -> Outcome:
         """Run a case, let the server clean up, and let the next client come.
@@ -215,7 +215,7 @@ class Judge:
             case,
             next_client=self.next_client,
             kept=None if "leaks" in self.skip else self._kept,
-            hang_s=hang_s + 3 * self._cpu_s,
+            hang_s=hang_s,
             is_patient=is_patient,
             **changes,
         )
@@ -336,7 +336,7 @@ class Judge:
             return 1
         for seconds in _DELAYS_S:
             steps = *(case.steps or ()), Close(), Pause(seconds * SECOND)
-            outcome = self._run(case._replace(steps=steps), hang_s=self._certain_s + 3 * self._cpu_s)
+            outcome = self._run(case._replace(steps=steps), hang_s=self._certain_s)
             origins = {each.origin for each in outcome.observed.raised}
             if outcome.hang or outcome.crash or problem.origin.removesuffix(VALID) in origins:
                 return seconds
@@ -371,7 +371,7 @@ class Judge:
 
     def symptom_of_cut(self, case: Case) -> ids.Key | None:
         """Return the key of the exception or wrong reply that the session has with one cut, known or not."""
-        observed = self._run(case, hang_s=self._suspicious_s + 3 * self._cpu_s).observed
+        observed = self._run(case, hang_s=self._suspicious_s).observed
         if not observed.replies:
             return None
 
@@ -384,7 +384,7 @@ class Judge:
 
     def _trace(self, steps: Steps) -> Trace:
         if steps not in self._traces:
-            self._traces[steps] = self._run(Case(steps), traces=True, hang_s=HANG_S + 10 * self._cpu_s).trace
+            self._traces[steps] = self._run(Case(steps), traces=True, hang_s=HANG_S + 7 * self._cpu_s).trace
         return self._traces[steps]
 
     # What a reply should be
@@ -725,8 +725,7 @@ class Judge:
         if not self.session.udp:
             steps.append(Shutdown())
         steps.append(Receive(MIB))
-        hang_s = self._suspicious_s + 3 * self._cpu_s
-        control = self._run(Case(tuple(steps)), next_client=Case(()), hang_s=hang_s).observed
+        control = self._run(Case(tuple(steps)), next_client=Case(()), hang_s=self._suspicious_s).observed
 
         for again in control.raised:
             if again.origin == raised.origin and _is_answered(again, control.replies):
