@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import re
 import socket
 import socketserver
@@ -95,6 +96,27 @@ def test_a_call_may_fail_after_the_server_has_closed_an_idle_connection(run):
 
     for fault in (CallFault(1, "idle", 5_000), CallFault(0, "cut", 1)):
         run(clients.correct, fault, server=streams(impatient))
+
+
+def test_a_damaged_reply_is_judged_although_the_process_of_a_control_run_dies():
+    async def calls(host, port):
+        reader, writer = await asyncio.open_connection(host, port)
+        replies = set()
+
+        async def call():
+            if replies - {b"ONE\n"}:
+                raise ConnectionError("the server is broken")
+            if reader.at_eof():
+                os._exit(3)
+            writer.write(b"one\n")
+            replies.add(await asyncio.wait_for(reader.readline(), 5))
+            return True
+
+        return [call, call]
+
+    judge = _prepare(UPPER, {"calls": calls}).judge
+    assert judge._run((CallFault(2, "idle-end", 100),)).crash
+    assert judge.verdict((CallFault(1, "mutate", data=b"?\n"),)) is None
 
 
 def test_stale_replies_are_one_finding_however_they_show(tmp_path):

@@ -458,6 +458,8 @@ class CallsJudge:
         # After damage, the relay closes all connections before the last round. So the damage is to blame for
         # failures in that round only if the client recovers from such a close alone.
         after_close = self._control(CallFault(fault.call + 1, "idle-end", at=100))
+        if not after_close:
+            return  # the control's process has died, so it shows no recovery
         if self._is_plain(after_close[-1]):
             yield from self._unusable(case, results)
 
