@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import tracemalloc
 
@@ -170,6 +171,10 @@ def test_out_of_order_one_byte_segments_use_bounded_memory():
 def test_received_data_takes_about_the_memory_that_is_counted(size, gap, most):
     """Plus 20 KiB for each connection: a frame is 24 bytes longer than its packet."""
     host, _peer, _conn = established(adjusted(NO_TIMESTAMPS, rcv_buf=1 << 20), link=Link(mtu=1450), wscale=7)
+
+    # A collection empties CPython's free lists. tracemalloc misses objects that come from there, and counts
+    # freed ones that go there, so its figure would depend on earlier tests.
+    gc.collect()
     tracemalloc.start()
     try:
         before = tracemalloc.get_traced_memory()[0]
@@ -183,6 +188,7 @@ def test_received_data_takes_about_the_memory_that_is_counted(size, gap, most):
             host.take()
             at += size + gap
         del frame
+        gc.collect()
         used = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
