@@ -36,11 +36,13 @@ def drop(confinement: Confinement, code: Iterable[Path]) -> None:
     try:
         if can_make_namespaces():
             python = [Path(each) for each in (sys.prefix, sys.base_prefix, *sys.path, *juneau.__path__)]
-            links = [link for each in python if each.exists() for link in _links_in(each)]
             needed = [*python, *code, *confinement.paths, *confinement.profiles]
             if confinement.home is not None:
                 needed.append(confinement.home)
-            reveal([each.resolve() for each in needed if each.exists()] + links, user)
+
+            existing = [each for each in needed if each.exists()]
+            links = [link for each in existing for link in _links_in(each)]
+            reveal([each.resolve() for each in existing] + links, user)
             os.chdir(confinement.cwd)
         user.become()
     except OSError as error:
@@ -75,7 +77,7 @@ def reveal(paths: list[Path], user: User) -> None:
     for path, fd in opened.items():
         mode = os.fstat(fd).st_mode
         if stat.S_ISLNK(mode):
-            # Its target stays as written, because `WriteGuard` checks each link that an import follows.
+            # Its target stays as written, because `WriteGuard` checks each link on the way to a file.
             path.parent.mkdir(parents=True, exist_ok=True)
             path.symlink_to(os.readlink("", dir_fd=fd))
         else:

@@ -1,4 +1,4 @@
-"""Under sudo, `juneau run` imports libraries after it has become a user who cannot enter /root."""
+"""Under sudo, `juneau run` imports and guards files after it has become a user who cannot enter /root."""
 
 import sys
 
@@ -43,3 +43,11 @@ def test_a_missing_package_comes_with_the_directory_that_cannot_be_read(machine,
     done = Caller(machine, cwd, sudo=True).run("--serve=a.test=localhost:1", "true", env=env)
     assert done.returncode != 0
     assert f"only_for_root is not installed, or it is in {closed}, which user {UID} cannot" in done.stderr
+
+
+def test_a_profile_behind_a_symbolic_link_is_read_only(machine, cwd, closed):
+    (cwd / "run.toml").touch()
+    (closed / "run.toml").symlink_to(cwd / "run.toml")
+
+    root = Caller(machine, cwd, sudo=True)
+    assert root.ok(f"--profile={closed}/run.toml", "sh", "-c", "rm -f run.toml; ls") == "run.toml\n"
