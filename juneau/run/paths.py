@@ -64,7 +64,7 @@ class Paths(dict[Path, Access]):
         """Return whether resolving this path follows a symbolic link in a directory to which the command can
         write.
         """
-        return any(os.path.islink(step) and self.is_writable(step.parent) for step in _steps(name))
+        return any(self.is_writable(link.parent) for link in links_in(name))
 
     def _can_replace(self, entry: Path) -> bool:
         return self.is_writable(entry.parent) and not any(each.is_relative_to(entry) for each in self)
@@ -94,6 +94,11 @@ def read_untrusted(path: Path, most: int) -> bytes:
         return os.read(fd, min(most, os.fstat(fd).st_size))
     finally:
         os.close(fd)
+
+
+def links_in(name: str | Path) -> list[Path]:
+    """Return the symbolic links that the kernel would follow to open the file."""
+    return [step for step in _steps(name) if os.path.islink(step)]
 
 
 def _steps(name: str | Path) -> Iterator[Path]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import juneau
@@ -14,6 +14,7 @@ from juneau.linux.capabilities import missing_privilege
 from juneau.linux.user import User
 from juneau.run import RunError
 from juneau.run.confinement import Confinement
+from juneau.run.paths import links_in
 
 
 def can_make_namespaces() -> bool:
@@ -41,7 +42,7 @@ def drop(confinement: Confinement, code: Iterable[Path]) -> None:
                 needed.append(confinement.home)
 
             existing = [each for each in needed if each.exists()]
-            links = [link for each in existing for link in _links_in(each)]
+            links = [link for each in existing for link in links_in(each)]
             reveal([each.resolve() for each in existing] + links, user)
             os.chdir(confinement.cwd)
         user.become()
@@ -85,15 +86,6 @@ def reveal(paths: list[Path], user: User) -> None:
             mounts.mount(f"/proc/self/fd/{fd}", str(path), "none", mounts.MS_BIND | mounts.MS_REC)
         os.close(fd)
     os.umask(mask)
-
-
-def _links_in(path: Path) -> Iterator[Path]:
-    """Yield the symbolic links that the kernel follows to reach `path`, which must exist."""
-    for each in (*path.parents, path):
-        if each.is_symlink():
-            directory = each.parent.resolve()
-            yield directory / each.name
-            yield from _links_in(directory / each.readlink())
 
 
 def _can_enter(directory: Path, user: User) -> bool:
