@@ -84,7 +84,7 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     caller_address = _source_at_platform(earlier)
     _use_routed_subnet(earlier)
     ready_since = _ready_since(earlier)
-    assert _routing_tables(earlier) == {77, 78}
+    assert _routing_tables(earlier) == {6976877, 6976878}
     objects, records = list_objects(earlier, "juneau"), _records(earlier)
     assert len({item["kind"] for item in objects}) == 17
     assert all(records.values())
@@ -116,9 +116,8 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     with _all_programs_replaced(earlier), traffic.undisturbed(earlier, say, new_pods=True):  # the rollback
         _install(earlier, tmp_path / "source", "earlier")
         traffic.wait_for_daemons(earlier)
-        follow(earlier, "after a rollback to 0.8.0", "CHANGELOG.md")
     assert _ready_since(earlier) == ready_since
-    assert _routing_tables(earlier) == {77, 78}
+    assert _routing_tables(earlier) == {6976877, 6976878}
     assert _nodes_reach_routed_pod(earlier)
     assert _records(earlier) == records
     assert _source_at_platform(earlier) == caller_address

@@ -178,7 +178,6 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
     with _admitting_all_pods(earlier, say):
         follow(earlier, "rollback")
         _wait_for_one_release(earlier)
-    follow(earlier, "after a rollback to 0.8.0", "CHANGELOG.md")
 
     assert _tenant_state(earlier) == before
     assert "I am ada" in _call(earlier, "ada", "ada")
