@@ -9,7 +9,6 @@ class Excuse(Enum):
     EGRESS_ADDRESS_MOVED = "docs/reference/networks.md", "established ones [usually survive]"
     DOMAINS_CHANGED = "docs/reference/networks.md", "Adding or removing the whole field closes the gateway"
     POD_TAKEN_FOR_ORDINARY = "docs/reference/cluster.md", "takes it for an ordinary Pod"
-    PREVIOUS_RELEASE = "docs/design/testing.md", "A node of the previous release keeps the faults"
 
     def __init__(self, page, quote):
         self.page = page

@@ -9,7 +9,7 @@ from itertools import islice, product
 
 from tests.histories.excuses import Excuse
 from tests.histories.model import policies
-from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, SITE, inside, node_at
+from tests.histories.model.addresses import OUTSIDE, PORT, SERVICE_PORT, SITE, inside
 from tests.histories.model.config import DEFAULT, Config, Grade
 from tests.histories.model.paths import CallerRange, forwarded_paths, paths, service_dialled_by
 from tests.histories.model.probes import Probe
@@ -85,19 +85,16 @@ class Judge:
         elif not (lacking := self._lacking_in_all_mixtures(flow.probe, server, source)):
             self._count(Excuse.MIXED_VERSIONS)
             self._allowed.add(key)
-        elif self._meets_fault_of_previous_release(flow.probe, server, source):
-            self._count(Excuse.PREVIOUS_RELEASE)
-            self._allowed.add(key)
         else:
             what = "a reply came from" if is_reply else "a request reached"
             where = f"{self._timeline.describe(server)} (client {source})"
             raise Finding(f"isolation: {what} {where} without {lacking}: {self.describe(flow)}")
 
-    def _lacking_in_all_mixtures(self, probe, server, source, *, by_name=False):
+    def _lacking_in_all_mixtures(self, probe, server, source):
         """Return the permission that no view of a node gives, or None. Two nodes may have different views."""
 
         def is_possible(place, other_place, holds):
-            views = islice(self._timeline.mixtures(place, other_place, by_name=by_name), _MIXTURES)
+            views = islice(self._timeline.mixtures(place, other_place), _MIXTURES)
             return any(
                 holds(path) for view in views for path in self.matching_paths(view, probe, server, source)
             )
@@ -109,14 +106,6 @@ class Judge:
         if not is_possible(server, probe.sender, lambda path: path.ingress):
             return "an ingress rule"
         return None
-
-    def _meets_fault_of_previous_release(self, probe, server, source):
-        """A node of 0.8.0 applies to a new Vpc what was meant for an earlier one of its name."""
-        client = self._timeline.pods.get(probe.sender)
-        routing_nodes = client.node if client else probe.sender, node_at(probe.address)
-        if not any(config.get("OldNode", node) for config in self._timeline.recent for node in routing_nodes):
-            return False
-        return not self._lacking_in_all_mixtures(probe, server, source, by_name=True)
 
     def _may_take_pod_for_ordinary(self, probe):
         """Whether the probe goes to a Service of the cluster network that selects a Pod of a Vpc."""

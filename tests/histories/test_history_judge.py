@@ -122,7 +122,7 @@ def endpoint_spec(vpc, namespace):
     ],
 )
 @pytest.mark.slow
-def test_only_the_previous_release_may_give_a_withdrawn_grant_to_the_next_tenant(
+def test_no_node_may_give_a_withdrawn_grant_to_the_next_tenant(
     example, judge, kind, name, grant, client, address
 ):
     bank = add_provider(example, "bank", "10.96.0.21")
@@ -136,12 +136,8 @@ def test_only_the_previous_release_may_give_a_withdrawn_grant_to_the_next_tenant
     sender, receiver = (bank, new) if client == "bank" else (new, bank)
     flow = Flow(Probe(sender, address, 80, "tcp"))
 
-    example.put("OldNode", "two", {})
     with pytest.raises(Finding, match="without a path"):
         judge.check_payload(flow, receiver, "10.80.0.5")
-
-    example.put("OldNode", "one", {})  # that of the client
-    judge.check_payload(flow, receiver, "10.80.0.5")
 
 
 def test_a_stray_reply_passes_a_policy_only_if_the_receiver_may_call_its_sender(example, judge):

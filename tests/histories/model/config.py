@@ -23,7 +23,6 @@ class Object:
 
     Holder    the node that has an egress address
     Routed    the `routedCIDRs` of Vpc default
-    OldNode   a node that runs the previous release
     """
 
     name: str

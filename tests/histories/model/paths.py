@@ -96,7 +96,7 @@ def _between_pods(config, pod, other, via, port, protocol):
 
 
 def _to_router(config, probe, pod, router):
-    if router.life == pod.life or config.get("OldNode", pod.node):
+    if router.life == pod.life:
         return
     if not has_route(config, pod, router, may_switch=False):
         return
@@ -109,8 +109,6 @@ def _to_router(config, probe, pod, router):
 
 def may_forward(config, sender, receiver, source):
     """Whether routes let a Pod send to another from a foreign address."""
-    if config.get("OldNode", sender.node) or config.get("OldNode", receiver.node):
-        return False
     via, router = route(config, receiver, source)
     if via != "router" or router.life != sender.life:
         return False
@@ -287,8 +285,8 @@ def _to_cluster_ip(config, probe, is_open, node):
     service = services.service_with(config, "clusterIP", probe.address)
     if is_open:  # after its DNAT, it is a connection to the Pod's own address, whatever the Service does
         pods = config.all("Pod")
-    elif by_endpoint or not services.is_served(config, service) or config.get("OldNode", node):
-        return  # 0.8.0 ignores serveClusterIPs
+    elif by_endpoint or not services.is_served(config, service):
+        return
     else:
         only_on = node if service.spec.get("internalLocal") else None
         ready = services.backends(config, service, probe.protocol, is_open=False, only_on=only_on)

@@ -216,10 +216,6 @@ class World:
         """As a DaemonSet with a surge does, start the new daemon, and then end the old one."""
         if node in self.faulty:
             raise Skipped("the node has a fault")
-        if release == "current":
-            self._timeline.delete("OldNode", node)
-        else:
-            self._timeline.put("OldNode", node, {})
         if self._cluster.releases[node] == release:
             return
 
@@ -272,8 +268,6 @@ class World:
         for address in self._timeline.now.names("Holder"):
             self.move_address(address, None)
         self.set_routed_cidrs([])
-        for node in self._timeline.now.names("OldNode"):
-            self._timeline.delete("OldNode", node)
 
         def left():
             config = self._timeline.now
