@@ -68,6 +68,26 @@ def test_each_conflict_is_a_problem(options, values_to_set):
     assert report.facts["cilium"] == ["checked the settings in ConfigMap cilium/cilium-config"]
 
 
+@pytest.mark.parametrize(
+    ("options", "beginning"),
+    [
+        ("datapath-mode=veth enable-bandwidth-manager=true", f"set {ROUTING}"),
+        ("enable-bbr=true", f"set {ROUTING}"),
+        ("enable-bandwidth-manager=true enable-bbr=true enable-bbr-hostns-only=true", f"set {ROUTING}"),
+        ("enable-bandwidth-manager=true enable-bbr=true", "first turn off BBR for Pods,"),
+        ("enable-ipv4-big-tcp=true", "first turn off BIG TCP,"),
+        ("datapath-mode=netkit-l2", "first turn off netkit"),
+        ("enable-ipv6-big-tcp=true datapath-mode=netkit", "first turn off BIG TCP and netkit"),
+    ],
+)
+def test_the_advice_on_host_routing_keeps_the_agents_running(options, beginning):
+    [problem] = audit(lambda: [config_map(f"{NO_KUBE_PROXY} enable-bpf-masquerade=true {options}")]).problems
+
+    assert problem["advice"].startswith(beginning)
+    assert ROUTING in problem["advice"]
+    assert "node.encryption=required" in problem["advice"]
+
+
 def test_without_the_permission_it_says_that_it_has_not_checked():
     def refuse():
         raise Forbidden("no permission")

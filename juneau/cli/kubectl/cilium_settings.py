@@ -6,6 +6,7 @@ The ConfigMap has the agent's options. Users set the values of Cilium's chart, s
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
@@ -32,8 +33,9 @@ _SOCKET_BALANCING: Final = _Conflict(
     option='bpf-lb-sock-hostns-only: "true"',
 )
 _BPF_HOST_ROUTING: Final = _Conflict(
-    "Cilium's BPF host routing bypasses juneau's nftables rules, so ordinary Pods can send into Subnets"
-    " through the overlay's port, and their connections to served ClusterIPs time out",
+    "Cilium's BPF host routing bypasses juneau's nftables rules, so ordinary Pods' connections to served"
+    " ClusterIPs time out. Unless node.encryption is required, they can also send into Subnets through the"
+    " overlay's port",
     chart_value="bpf.hostLegacyRouting=true",
     option='enable-host-legacy-routing: "true"',
 )
@@ -57,18 +59,46 @@ def find(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
 
         place = f"ConfigMap {namespace_name}/{_CONFIG_MAP}"
         facts.append(("cilium", f"checked the settings in {place}"))
-        for cause, chart_value, option in _conflicts(config_map.get("data") or {}):
-            advice = f"set {chart_value} in Cilium's chart ({option} in {place}), and restart its agents"
-            findings.append(Finding(cause, advice))
+        options = config_map.get("data") or {}
+        for conflict in _conflicts(options):
+            findings.append(Finding(conflict.cause, _advice(conflict, options, place)))
     return facts, findings
+
+
+def _advice(conflict: _Conflict, options: Mapping[str, str], place: str) -> str:
+    advice = (
+        f"set {conflict.chart_value} in Cilium's chart ({conflict.option} in {place}), and restart its agents"
+    )
+    if conflict is not _BPF_HOST_ROUTING:
+        return advice
+
+    # The warning comes first, because the value alone would take the cluster network down.
+    if features := " and ".join(_needing_bpf_host_routing(options)):
+        advice = f"first turn off {features}, or Cilium's agents will not start. Then {advice}"
+    return (
+        f"{advice}. If you cannot, juneau's node.encryption=required closes the overlay's port, but ordinary"
+        " Pods still reach neither served ClusterIPs nor load balancers of Vpcs"
+    )
+
+
+def _needing_bpf_host_routing(options: Mapping[str, str]) -> Iterator[str]:
+    """Yield the features in use with which Cilium's agent refuses legacy host routing."""
+    is_on = partial(_is_on, options)
+    if is_on("enable-ipv4-big-tcp") or is_on("enable-ipv6-big-tcp"):
+        yield "BIG TCP"
+    if is_on("enable-bandwidth-manager") and is_on("enable-bbr") and not is_on("enable-bbr-hostns-only"):
+        yield "BBR for Pods"
+    if options.get("datapath-mode") in ("netkit", "netkit-l2"):
+        yield "netkit (from Cilium 1.20 on)"
+
+
+def _is_on(options: Mapping[str, str], name: str, default: str = "false") -> bool:
+    return options.get(name, default).strip().lower() in ("true", "t", "1")
 
 
 def _conflicts(options: Mapping[str, str]) -> Iterator[_Conflict]:
     """Decide as the agent of Cilium 1.19 does, with its defaults for missing options."""
-
-    def is_on(name: str, default: str = "false") -> bool:
-        return options.get(name, default).strip().lower() in ("true", "t", "1")
-
+    is_on = partial(_is_on, options)
     if is_on("cni-exclusive"):
         yield _EXCLUSIVE_CNI
 
