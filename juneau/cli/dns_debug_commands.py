@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from juneau.cli import completion
+from juneau.cli.command_list import CommandGroup
 from juneau.cli.lab import Name, control_socket
 from juneau.cli.terminal_output import (
     USAGE,
@@ -24,7 +25,9 @@ from juneau.cli.terminal_output import (
 )
 
 app = typer.Typer(
-    help="Query the DNS resolver of a lab or node, and see its cache and log.", no_args_is_help=True
+    cls=CommandGroup,
+    help="Query the DNS resolver of a lab or node, and see its cache and log.",
+    no_args_is_help=True,
 )
 
 _POLL_S: Final = 0.3

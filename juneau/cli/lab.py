@@ -18,6 +18,7 @@ import typer
 
 from juneau.cli import completion
 from juneau.cli.cidr_options import ExtraPodCidrs, extra_pod_cidrs
+from juneau.cli.command_list import CommandGroup
 from juneau.cli.manifest_files import (
     Files,
     ManifestNamespace,
@@ -60,7 +61,11 @@ if TYPE_CHECKING:
     from juneau.lab.settings import LabSettings
     from juneau.node.workers.settings import WorkerSettings
 
-app = typer.Typer(help="Run VPCs, Pods and services on this machine, from manifests.", no_args_is_help=True)
+app = typer.Typer(
+    cls=CommandGroup,
+    help="Run VPCs, Pods and services on this machine, from manifests.",
+    no_args_is_help=True,
+)
 
 Services = Annotated[
     list[str] | None,

@@ -6,7 +6,8 @@ import atexit
 import copy
 import gc
 import sys
-from typing import Annotated
+from collections.abc import Mapping, Sequence
+from typing import Annotated, ClassVar
 
 from juneau.cli.missing_extras import explain, extra_of, version
 
@@ -37,13 +38,36 @@ try:
         validate,
         web_status_page,
     )
+    from juneau.cli.command_list import CommandGroup
 except ModuleNotFoundError as missing:
     if sys.argv[1:] == ["--version"]:
         print(version())
         sys.exit()
     explain(missing, "")
 
+
+class _TopLevel(CommandGroup):
+    sections: ClassVar[Mapping[str, Sequence[str]]] = {
+        "Services": ("serve", "new-service", "lab"),
+        "Objects of a lab": ("apply", "get", "describe", "wait", "delete", "audit"),
+        "Traffic of a lab or node": (
+            "services",
+            "conns",
+            "flows",
+            "dns",
+            "trace",
+            "drops",
+            "denials",
+            "capture",
+            "status-page",
+        ),
+        "Tools": ("fuzz", "run", "packetdrill", "bench"),
+        "The cluster": ("doctor", "validate", "explain", "crds", "node", "controller", "webhook"),
+    }
+
+
 app = typer.Typer(
+    cls=_TopLevel,
     name="juneau",
     help="Run network services in VPCs, with a TCP/IP stack in userspace.",
     no_args_is_help=True,

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 
 import typer
 
+from juneau.cli.command_list import CommandGroup
 from juneau.cli.dns_debug_commands import VpcOption, type_number
 from juneau.cli.kubectl import (
     api_server_backends,
@@ -50,6 +51,7 @@ These exit with 1 if they find a problem. All commands take kubectl's options -n
 """
 
 app = typer.Typer(
+    cls=CommandGroup,
     help=_HELP,
     no_args_is_help=True,
     add_completion=False,
@@ -57,7 +59,11 @@ app = typer.Typer(
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-dns = typer.Typer(help="Resolve a name as a Pod does; see the caches and query logs.", no_args_is_help=True)
+dns = typer.Typer(
+    cls=CommandGroup,
+    help="Resolve a name as a Pod does; see the caches and query logs.",
+    no_args_is_help=True,
+)
 app.add_typer(dns, name="dns")
 
 Nodes = Annotated[list[str] | None, typer.Option("--node", help="Only this node. May be repeated.")]
