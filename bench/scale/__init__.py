@@ -1,1 +1,1 @@
-"""A simulated cluster of many nodes on a real API server. docs/reference/scale.md describes it."""
+"""A simulated cluster of many nodes on a real API server. bench/scale.md describes it."""

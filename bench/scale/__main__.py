@@ -1,6 +1,6 @@
 """Measure bursts of Pods, and clusters of several sizes.
 
-Write the results, also into docs/reference/scale.md.
+Write the results, also into bench/scale.md.
 """
 
 from __future__ import annotations

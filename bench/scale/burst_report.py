@@ -1,4 +1,4 @@
-"""The results of `burst` as the two tables of docs/reference/scale.md."""
+"""The results of `burst` as the two tables of bench/scale.md."""
 
 from __future__ import annotations
 

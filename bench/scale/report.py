@@ -12,7 +12,7 @@ from bench.model import ROOT
 from bench.report import markdown
 
 RESULTS: Final = ROOT / "bench/results/scale.json"
-DOCUMENT: Final = ROOT / "docs/reference/scale.md"
+DOCUMENT: Final = ROOT / "bench/scale.md"
 EXTRAPOLATED_NODES: Final = 5000
 """The number of nodes to which the curves are extrapolated."""
 _UNITS: Final = {"": 1, "s": 1, "ms": 1e-3, "kB": 1e3, "MB": 1e6}

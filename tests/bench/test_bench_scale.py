@@ -1,4 +1,4 @@
-"""docs/reference/scale.md shows the stored results, and exponents are what the document says."""
+"""bench/scale.md shows the stored results, and exponents are what the document says."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def test_a_falling_curve_keeps_its_exponent():
 
 
 def test_the_document_has_the_limits_of_the_code():
-    text = report.DOCUMENT.read_text() + report.DOCUMENT.with_name("quotas.md").read_text()
+    reference = report.ROOT / "docs/reference"
+    text = (reference / "scale.md").read_text() + (reference / "quotas.md").read_text()
     sizes = set(re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", text, re.MULTILINE))
     assert set() < sizes <= {(spec.name, f"{spec.max_entries:,}") for spec in abi.MAPS}
     assert f"| {MAX_SUBNETS:,} Subnets in one Vpc |" in text

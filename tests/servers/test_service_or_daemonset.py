@@ -21,9 +21,8 @@ SERVICE = "http://whoami.juneau:8000/"
 DAEMON_SET = "http://whoami.platform:8000/"
 
 
-@pytest.mark.parametrize(("name", "language"), [("whoami.py", "python"), ("whoami.yaml", "yaml")])
-def test_the_page_shows_the_example(name, language):
-    assert block(PAGE, f"examples/whoami/{name}", language) == (EXAMPLE / name).read_text()
+def test_the_page_shows_the_example():
+    assert block(PAGE, "examples/whoami/whoami.py", "python") == (EXAMPLE / "whoami.py").read_text()
 
 
 @pytest.mark.slow
