@@ -109,6 +109,15 @@ def working_bpftool() -> None:
     require("no bpftool that runs (apt install bpftool, or linux-tools of this kernel)" if status else "")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    # The caller's proxy reaches neither loopback servers, nor Pods, nor simulated hosts. Other runs keep it,
+    # because some slow tests download programs.
+    if config.getoption("tier") == "fast":
+        for name in list(os.environ):
+            if name.lower().endswith("_proxy"):
+                del os.environ[name]
+
+
 def pytest_sessionstart() -> None:
     if (build() == "compiled") != COMPILED:
         pytest.exit(f"JUNEAU_COMPILED={int(COMPILED)}, but juneau is {build()}", returncode=2)

@@ -2,6 +2,9 @@
 # `make demo` runs this script while the lab of this folder is up. It checks the answers to curl and dig in both Pods.
 set -euo pipefail
 
+# `lab exec` passes on this environment, and a Pod cannot reach the machine's proxy.
+export no_proxy='*'
+
 checks=0
 
 fail() {

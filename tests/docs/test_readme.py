@@ -37,7 +37,7 @@ def test_links_lead_somewhere(page: Path):
 
 def run(verb: str, options: str) -> subprocess.CompletedProcess[str]:
     [command] = re.findall(rf"^juneau {verb} .*", (ROOT / "README.md").read_text(), re.M)
-    command = f".venv/bin/{command} {options}"
+    command = f"http_proxy=http://127.0.0.1:9 no_proxy= .venv/bin/{command} {options}"  # as behind a proxy
     return subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, timeout=200)
 
 

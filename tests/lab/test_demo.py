@@ -16,6 +16,7 @@ CHECK = ["--", str(EXAMPLES / "demo" / "check.sh")]
 
 
 def test_demo(lab: LabCli):
+    lab.env |= {"http_proxy": "http://127.0.0.1:9", "no_proxy": ""}  # as on a laptop behind a proxy
     done = lab.run(*DEMO, "--service", f"{EXAMPLES}/hello.py:Hello", *CHECK)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.splitlines()[-1].startswith("demo: 10 checks passed")
