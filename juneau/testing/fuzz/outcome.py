@@ -42,6 +42,8 @@ class Reply:
     is_closed_promptly: bool = False
     sent_while_open: int = 0
     """The number of bytes that the client has sent while it knew of no end of the connection."""
+    is_abandoned: bool = False
+    """Whether the server's code has written before the client resumed reading, but not since."""
     is_refused: bool = False
     error: str = ""
 
@@ -106,9 +108,9 @@ class Outcome:
     failure: str = ""
     """The reason why the case could not be run, or "" if it could."""
     crash: str = ""
-    """A description of how the server's process has ended, or "" if it has not. If a client is fuzzed, it may
-    also say that the server no longer serves a new client.
-    """
+    """A description of how the run's process has ended, or "" if it has not."""
+    has_server_failed: bool = False
+    """Whether the server of a fuzzed client no longer serves a new client."""
     hang: str = ""
     """The stack of the code that is in an endless loop, or a description such as "(in C code)" if there is no
     stack; "" if nothing hangs.

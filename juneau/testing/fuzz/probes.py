@@ -55,6 +55,21 @@ def watch_buffers(bed: Testbed, overflow: Overflow) -> None:
     watch_writes(lambda: running_boot() is bed.host.boot, on_overflow, TcpTransport)
 
 
+def watch_sends(bed: Testbed, on_send: Callable[[], object]) -> None:
+    """Call `on_send` whenever the server passes data to a TCP transport or socket."""
+
+    def watched(send: Callable[..., Any]) -> Callable[..., Any]:
+        def note_and_send(*args: Any, **kwargs: Any) -> Any:
+            if running_boot() is bed.host.boot:
+                on_send()
+            return send(*args, **kwargs)
+
+        return note_and_send
+
+    for kind, name in (TcpTransport, "write"), (TcpTransport, "writelines"), (TcpSocketFile, "send"):
+        setattr(kind, name, watched(getattr(kind, name)))
+
+
 class Discarded(NamedTuple):
     """An abort by the server of a transport that had unsent data, with the place in its code."""
 

@@ -39,7 +39,7 @@ from juneau.testing.fuzz.sources import Profiler
 from juneau.testing.fuzz.target import FuzzError, Target, Testbed, call
 from juneau.testing.network import Host, Livelock, Schedule, Split
 from juneau.testing.network.scheduler.loop import running_boot
-from juneau.testing.strategies import Abort, Close, Send, Shutdown, StopReading
+from juneau.testing.strategies import Abort, Close, ResumeReading, Send, Shutdown, StopReading
 
 T = TypeVar("T")
 
@@ -163,6 +163,7 @@ class Run:
         self._raised: list[Raised] = []
         self._modules = set(sys.modules) if conditions.records else set()
         self._overflow = Overflow()
+        self._server_sends = 0
         self._has_started = False
         self._has_sent_all = False
 
@@ -186,6 +187,7 @@ class Run:
                 probes.watch_handshakes(outcome.recording.handshake_errors)
             if StopReading() in (self.case.steps or ()):
                 probes.watch_buffers(self.bed, self._overflow)
+                probes.watch_sends(self.bed, self._count_send)
                 probes.watch_aborts(self.bed, outcome.observed.discarded)
             self.bed.net.complete(self._main_and_finish(), on=self.bed.net.host("fuzzer", "192.0.2.1"))
         except Livelock:
@@ -202,6 +204,9 @@ class Run:
             else:
                 outcome.failure = f"the simulated network has failed:\n{trace}"
         self._finish()
+
+    def _count_send(self) -> None:
+        self._server_sends += 1
 
     def _is_watched(self, boot: object) -> bool:
         """Return whether the exceptions of the host with this `Boot` are recorded."""
@@ -402,6 +407,7 @@ class Run:
     async def _converse(self, steps: Steps, reply: Reply, limit: int) -> Conversation:
         bed = self.bed
         sent_at = 0.0
+        sends_before_resuming = 0
         follows = self.target.has_other_port or self.conditions.records
         client = Client(bed.address, bed.port, udp=bed.udp, tls=self.target.tls, limit=limit, follows=follows)
 
@@ -420,6 +426,8 @@ class Run:
                         sent_at = bed.net.now
                         reply.left_at = inf
                         reply.sent_while_open += len(step.data)
+                    elif isinstance(step, ResumeReading):
+                        sends_before_resuming = self._server_sends
                     if len(client.received) < limit:
                         await client.perform(step)
                     reply.sizes.append(len(client.received))
@@ -431,6 +439,7 @@ class Run:
                 reply.is_refused = not isinstance(error, ConnectionResetError)
             note_end()
         reply.data = bytes(client.received)
+        reply.is_abandoned = 0 < sends_before_resuming == self._server_sends
         reply.received_at = client.received_at
         reply.sizes += [len(reply.data)] * (len(steps) - len(reply.sizes))
         reply.left_at = min(reply.left_at, bed.net.now)

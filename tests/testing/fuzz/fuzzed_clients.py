@@ -2,7 +2,9 @@
 
 import asyncio
 import functools
+import os
 import socket
+import sys
 
 import anyio
 import anyio.lowlevel
@@ -88,6 +90,10 @@ class Timed(Client):
         except EOFError:
             if self.bug == "ignores the end":
                 await asyncio.Future()
+            if self.bug == "ends the process":
+                os._exit(139)
+            if self.bug == "exits in a callback":
+                asyncio.get_running_loop().call_soon(sys.exit, 3)
             raise
 
 

@@ -10,8 +10,10 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 import traceback
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -337,6 +339,34 @@ def test_strict_reports_a_logged_refusal(run):
 def test_neither_one_large_write_nor_a_drained_stream_is_unbounded(run):
     run(streams(lambda reader, writer: servers.answer(reader, writer, lambda _: bytes(LONG.size))), **SLOW)
     run(streams(lambda reader, writer: servers.stream(reader, writer, writer.drain)), **SLOW)
+
+
+def impatient_sender(body, *, skips_to_the_end=False):
+    """Return a server that gives up the rest of `body` if its client does not read for a second."""
+
+    async def handle(reader, writer):
+        await reader.readline()
+        writer.write(b"%d\n" % time.time())  # it varies, like HTTP's Date
+        try:
+            for at in range(0, len(body), 1 << 16):
+                writer.write(body[at : at + (1 << 16)])
+                await asyncio.wait_for(writer.drain(), 1)
+        except TimeoutError:
+            if skips_to_the_end:
+                await writer.drain()
+                writer.write(body[-100:])
+        await reader.read()
+
+    return streams(handle)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("body_of", [bytes, Random(0).randbytes], ids=["equal bytes", "random bytes"])
+def test_a_server_may_drop_data_for_a_slow_reader_but_not_stop_sending(body_of, run):
+    body = body_of(1_500_000)
+    run(impatient_sender(body, skips_to_the_end=True), **SLOW)
+    with pytest.raises(BugsFound, match="buffers: the reply stops"):
+        run(impatient_sender(body), **SLOW)
 
 
 def test_what_does_not_repeat_is_not_reported(run, tmp_path):

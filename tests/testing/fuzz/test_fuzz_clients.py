@@ -36,6 +36,11 @@ BUGS = {
     "ignores the end": (CallFault(0, "end", 2), "latency: a call waits for its timeout"),
     "stays slow": (CallFault(0, "reset", 0), "latency: a later call is slow"),
     "sends twice": (CallFault(0, "reset", 0), "duplicates: a later call sends its request twice"),
+    "ends the process": (CallFault(0, "end", 2), "(?s)exceptions: the client or its server ends.*status 139"),
+    "exits in a callback": (
+        CallFault(0, "end", 2),
+        "(?s)exceptions: the client or its server ends.*SystemExit",
+    ),
 }
 
 
@@ -89,13 +94,19 @@ def test_a_client_that_never_reconnects_is_listed_and_counts_if_strict(run):
         run(timed("never reconnects"), CallFault(0, "reset"), strict=True)
 
 
-def test_a_call_may_fail_after_the_server_has_closed_an_idle_connection(run):
-    async def impatient(reader, writer):
-        while line := await asyncio.wait_for(reader.readline(), 3):
-            writer.write(line.upper())
+async def impatient(reader, writer):
+    while line := await asyncio.wait_for(reader.readline(), 3):
+        writer.write(line.upper())
 
+
+def test_a_call_may_fail_after_the_server_has_closed_an_idle_connection(run):
     for fault in (CallFault(1, "idle", 5_000), CallFault(0, "cut", 1)):
         run(clients.correct, fault, server=streams(impatient))
+
+
+def test_a_call_must_not_hang_after_the_server_has_closed_an_idle_connection(run):
+    with pytest.raises(BugsFound, match="hangs: a call hangs after idle time"):
+        run(timed("loses a slot"), CallFault(1, "idle", 5_000), server=streams(impatient))
 
 
 def test_a_damaged_reply_is_judged_although_the_process_of_a_control_run_dies():

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
 from hypothesis.stateful import rule, run_state_machine_as_test
 
-from juneau.testing.fuzz import BugsFound, FuzzError, ServerMachine, checks, fuzz, replay
-from juneau.testing.fuzz.session import messages
+from juneau.testing.fuzz import BugsFound, FuzzError, ServerMachine, checks, fuzz, process, replay
+from juneau.testing.fuzz.session import CUT, messages
 from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.strategies import Abort, Receive, Send, conversations
 from tests.doc_blocks import ROOT
@@ -70,6 +70,32 @@ def test_hypothesis_shrinks_a_drawn_session_and_stores_it(tmp_path):
 def test_drawn_messages_are_cut_and_their_replies_compared(tmp_path):
     server = BUGGY["answer_each_read"][0]
     assert finding(server, tmp_path, session=st.just(b"ab\n")).check == "segmentation"
+
+
+def test_an_accepted_short_read_hides_none_in_another_drawn_session(tmp_path):
+    async def get(reader):
+        return await reader.read(8)
+
+    async def put(reader):
+        return await reader.read(12)
+
+    async def handle(reader, writer):
+        command = get if await reader.read(1) == b"G" else put
+        writer.write(await command(reader) + b"\n")
+        await reader.read()
+
+    # The longer session is never the one whose systematic cases are tried.
+    short, long = [b"Gabcdefgh"], [b"Pabcdefghijkl"]
+    steps = [Send(b"Gab"), CUT, Send(b"cdefgh"), Receive(9)]
+    with pytest.raises(BugsFound) as found:
+        replay(handle, tcp=7, session=short, steps=steps, output=tmp_path, run_scripts=False)
+    [known] = found.value.report.findings
+    (tmp_path / "accepted").write_text(f"{known.id} known\n")
+
+    both = st.sampled_from([short, long])
+    other = finding(handle, tmp_path, tcp=7, session=both, accept=tmp_path / "accepted", seed=1, budget_s=60)
+    assert re.match(r"segmentation@.*\.get\b", known.id)
+    assert re.match(r"segmentation@.*\.put\b", other.id)
 
 
 def test_drawn_steps_may_end_with_a_reset(tmp_path):
@@ -146,6 +172,26 @@ def test_the_manuals_strategy_finds_its_bug_with_the_command(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 1, done.stderr
     assert all(part.strip() in done.stdout for part in shown.split("…")), done.stdout
+
+
+@pytest.mark.soak
+def test_the_manuals_recipe_for_schemathesis_passes_unless_the_application_has_a_bug(tmp_path):
+    # No extra of juneau has Schemathesis, because only this test needs it.
+    packages = tmp_path / "packages"
+    install = "pip", "install", "-q", "--no-compile", f"--target={packages}", "schemathesis"
+    subprocess.run([sys.executable, "-m", *install, "-c", ROOT / "constraints.txt"], check=True)
+    (tmp_path / "test_api.py").write_text(manual("import schemathesis"))
+
+    def run_on(application):
+        (tmp_path / "tally.py").write_text(application)
+        command = sys.executable, "-m", "pytest", "test_api.py"
+        environment = os.environ | {"PYTHONPATH": str(packages), "CI": "1"}  # the same examples each time
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+
+    tally = (ROOT / "examples/tally-web/tally.py").read_text()
+    done = run_on(tally)
+    assert done.returncode == 0, done.stdout
+    assert "Server error" in run_on(tally.replace("collections.Counter[str]()", "{}")).stdout
 
 
 def run(machine, **changes):
@@ -244,6 +290,30 @@ def test_the_machine_cuts_requests():
 
 def test_a_correct_server_passes_under_all_faults():
     assert run(machine_of(servers.upper), max_examples=10, stateful_step_count=20) == ("", [])
+
+
+def is_traced():
+    if sys.version_info >= (3, 12):
+        tool = 3  # the id that Hypothesis takes
+        return bool(sys.monitoring.get_tool(tool) and sys.monitoring.get_events(tool))
+    return sys.gettrace() is not None
+
+
+@pytest.mark.skipif(sys.gettrace() is not None, reason="Hypothesis does not trace beside another tracer")
+def test_a_run_does_not_inherit_the_tracer_with_which_hypothesis_explains_a_failure():
+    in_parent, in_run = [], []
+
+    @settings(phases=list(Phase))
+    @hypothesis.given(st.booleans())
+    def fails(flag):
+        in_parent.append(is_traced())
+        in_run.append(process.forked(lambda finish: finish(is_traced())))
+        assert not flag
+
+    with pytest.raises(AssertionError):
+        fails()
+    assert any(in_parent)
+    assert not any(in_run)
 
 
 def hosts_of(network):

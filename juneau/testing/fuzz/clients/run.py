@@ -64,7 +64,7 @@ class _CallsRun(Run):
                 again: list[Result] = []
                 await self._use_a_client((), again)
                 if any(each.value is None for each in again):
-                    self.outcome.crash = "The server no longer serves a new client."
+                    self.outcome.has_server_failed = True
                     break
         self.outcome.program = profiler.stop()
 

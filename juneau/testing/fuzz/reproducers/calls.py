@@ -2,6 +2,7 @@
 
 import asyncio
 import faulthandler
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -102,6 +103,19 @@ class Calls:
 
 def first_wrong(results: list[Result], is_wrong: Callable[[Result], object]) -> str:
     return next((show(result) for result in results if is_wrong(result)), "")
+
+
+def call_ends_process(calls: Calls, faults: Sequence[CallFault]) -> str:
+    """Make the calls under `supervise`, which gives the verdict if the process ends at once."""
+    pipe = int(os.environ["SUPERVISOR"])
+    os.write(pipe, b"(")
+    try:
+        calls.with_faults(faults, skips_waiting=True)
+    except SystemExit as error:
+        return f"the client raises {error!r}"
+    finally:
+        os.write(pipe, b")")
+    return "the server ends" if State.has_ended else ""
 
 
 def call_spins(calls: Calls, faults: Sequence[CallFault]) -> str:

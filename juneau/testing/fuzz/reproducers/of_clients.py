@@ -38,6 +38,8 @@ def _draft(
             "State.skips_pauses = True  # set it to False if the client's timers use another clock"
         )
         pauses = [2 if seconds > LONG_PAUSE_S else seconds for seconds in pauses]
+    if problem.origin == "crash":
+        settings.append("supervise()")
     code = f"def main():\n    faults = [{', '.join(map(code_of, case))}]\n    make = {calls.loaded()}\n"
     if any(fault.kind in DAMAGES for fault in case):
         code += "    reach_only_the_server()  # a mutated reply may name another host\n"
@@ -52,7 +54,8 @@ def _pause_s(fault: CallFault) -> float:
 def _statements(judge: CallsJudge, case: Faults, problem: Problem) -> Iterator[str]:
     result: Result | None = problem.evidence
     if result is None:
-        yield f"return call_spins(Calls(make, rest_s={REST_S:g}, hang_s={PATIENCE_S:g}), faults)"
+        verdict = "call_ends_process" if problem.origin == "crash" else "call_spins"
+        yield f"return {verdict}(Calls(make, rest_s={REST_S:g}, hang_s={PATIENCE_S:g}), faults)"
         return
     rest_s = REST_S
     hang_s = PATIENCE_S

@@ -148,7 +148,7 @@ def raises(clients: Clients, kind: str, function: str, catcher: tuple[str, bool]
 
 def supervise() -> None:
     """Fork, and continue the script in the child. The parent reports the bug if the child exits while the
-    clients run, because the server has then ended the process.
+    clients run, because the program has then ended the process.
     """
     reading, writing = os.pipe()
     child = os.fork()
@@ -157,7 +157,7 @@ def supervise() -> None:
         progress = b"".join(iter(lambda: os.read(reading, 9), b""))
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         if progress == b"(":
-            finish(1, f"The bug occurs: the server's process ends with status {status}")
+            finish(1, f"The bug occurs: the process ends with status {status}")
         os._exit(status if progress else 2)
     os.environ["SUPERVISOR"] = str(writing)
 
