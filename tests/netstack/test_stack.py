@@ -18,6 +18,7 @@ from juneau.netstack.types import SECOND, Endpoint, Link, Misuse, TxPacket
 from juneau.netstack.udp import UdpSocket
 from juneau.netstack.wire import pcapng
 from juneau.testing.packets import echo, fragments, icmp, internet_checksum, ipv4, tcp, udp
+from tests.example_counts import scaled
 from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 TO_US = {"src": CLIENT, "dst": SERVER}
@@ -90,7 +91,7 @@ class TestAnyBytes:
         listening(sim)
         survives(sim, ipv4(body, proto=proto, options=bytes(ihl * 4 - 20), **TO_US), csum_ok)
 
-    @settings(max_examples=300)
+    @settings(max_examples=scaled(300))
     @given(st.data())
     def test_valid_packets_damaged_anywhere(self, data: st.DataObject):
         sim = Sim()

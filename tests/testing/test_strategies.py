@@ -15,6 +15,7 @@ from juneau.testing import packets, strategies
 from juneau.testing.machine import TwoStacks
 from juneau.testing.packets import to_wire
 from juneau.testing.strategies import Abort, Pause, Send, Shutdown
+from tests.example_counts import scaled
 
 SERVER, PEER = "10.0.0.1", "10.0.0.2"
 
@@ -27,7 +28,7 @@ class TwoIpv6Stacks(TwoStacks):
 
 
 TestTwoIpv6Stacks = TwoIpv6Stacks.TestCase
-TestTwoIpv6Stacks.settings = settings(TestTwoStacks.settings, max_examples=10)
+TestTwoIpv6Stacks.settings = settings(TestTwoStacks.settings, max_examples=scaled(10))
 
 
 @given(strategies.any_packets(src=PEER, dst=SERVER))

@@ -12,6 +12,7 @@ from juneau.netstack.types import Misuse
 from juneau.node.workers.settings import why_one_worker
 from juneau.services import VirtualService, VpcService
 from juneau.testing.services import ServiceNetwork
+from tests.example_counts import scaled
 
 
 async def ask(name="counter"):
@@ -159,7 +160,7 @@ class Sweeping(VirtualService):
 
 
 @pytest.mark.slow
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=scaled(20), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["blue", "red"]), st.integers(1, 2), st.booleans()), max_size=6))
 def test_reused_names_and_ids_start_empty(plan):
     """Within a run, the node sees the deletion and the creation at once."""

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND
 from juneau.testing import packets
+from tests.example_counts import scaled
 from tests.line_counter import LineCounter
 from tests.netstack.tcp.tcp_kit import MTU_1040, adjusted, established
 
@@ -53,7 +54,7 @@ UNDO_FEW = (Move(acked=1, blocks=((33, 1),), old_echo=True, wait=2),)
 @given(attack=st.lists(moves, min_size=1, max_size=4).map(tuple), sack=st.booleans(), rounds=st.just(30))
 @example(attack=UNDO, sack=True, rounds=200)
 @example(attack=UNDO_FEW, sack=True, rounds=200)
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(100), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_the_work_for_each_packet_is_bounded(attack, sack, rounds):
     host, peer, conn = established(adjusted(TcpSettings(), sack=sack), link=MTU_1040, wscale=7)
     size = conn.snd.mss

@@ -24,6 +24,7 @@ from juneau.netstack.tcp.timers import NEVER, TimerHeap
 from juneau.netstack.types import MILLISECOND, SECOND, FourTuple, Malformed
 from juneau.netstack.wire import tcp
 from juneau.testing import packets
+from tests.example_counts import scaled
 
 STREAM = random.Random(1).randbytes(4_096)
 word = st.integers(0, 2**32 - 1)
@@ -169,7 +170,7 @@ class AssemblerMachine(RuleBasedStateMachine):
 
 
 TestOutOfOrderQueue = AssemblerMachine.TestCase
-TestOutOfOrderQueue.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestOutOfOrderQueue.settings = settings(max_examples=scaled(60), stateful_step_count=40, deadline=None)
 
 
 def test_an_overlap_does_not_replace_received_data():
@@ -283,7 +284,7 @@ class ScoreboardMachine(RuleBasedStateMachine):
 
 
 TestScoreboard = ScoreboardMachine.TestCase
-TestScoreboard.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
+TestScoreboard.settings = settings(max_examples=scaled(80), stateful_step_count=40, deadline=None)
 
 
 def test_neighbouring_sacked_records_are_merged():

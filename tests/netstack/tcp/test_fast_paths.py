@@ -14,6 +14,7 @@ from juneau.netstack.tcp import TcpSettings, table
 from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.types import MILLISECOND, SECOND, Link
+from tests.example_counts import scaled
 from tests.netstack.tcp.tcp_kit import Pair, WireModel
 from tests.netstack.tcp.tcp_strategies import STREAM, links, options, wires
 
@@ -51,7 +52,7 @@ def recording(take: Callable[[], list[Any]], note: Callable[[Any], object]) -> C
     options, links, wires, st.integers(0, 2**16), st.sampled_from([1, 50, 700, 3_000]),
     st.sampled_from([1, 900, 6_000]), st.booleans(),
 )  # fmt: skip
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_fast_and_general_path_send_the_same_packets(options, link, wire, seed, chunk, waiting, both):
     up, down = STREAM[: chunk * 40], STREAM[: chunk * 30] if both else b""
     check_same_packets(

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason
+from tests.example_counts import scaled
 from tests.netstack.tcp.tcp_kit import Pair, WireModel
 from tests.netstack.tcp.tcp_strategies import STREAM, links, options, wires
 
@@ -14,7 +15,7 @@ isns = st.one_of(st.integers(0, 2**32 - 1), st.integers(2**32 - 3_000, 2**32 - 1
 
 
 @given(options, options, links, links, wires, st.integers(0, 2**16), st.tuples(isns, isns), st.data())
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_any_two_hosts_transfer_all_data(left, right, link_a, link_b, wire, seed, iss, data):
     up = STREAM[: data.draw(st.sampled_from([0, 1, 3_000, 60_000]))]
     down = STREAM[: data.draw(st.sampled_from([0, 1, 3_000, 60_000]))][::-1]

@@ -29,6 +29,7 @@ from juneau.testing.fuzz.search import Family
 from juneau.testing.fuzz.session import CUT, Session, cut, is_valid, messages
 from juneau.testing.strategies import Abort, Pause, Receive, Reconnect, Send, Shutdown, StartTls
 from tests.doc_blocks import ROOT
+from tests.example_counts import scaled
 from tests.self_signed import certificate
 from tests.testing.fuzz import fuzzed_servers as servers
 from tests.testing.fuzz.fuzzed_servers import PORT, answer, blocking_talk, streams, talk
@@ -214,7 +215,7 @@ def test_each_point_is_cut_half_closed_and_reset():
             assert (*before, Send(data[:at]), CUT, Abort()) in cases
 
 
-@settings(max_examples=25)
+@settings(max_examples=scaled(25))
 @given(
     st.lists(st.sampled_from([*STEPS, Shutdown(), Reconnect(), StartTls(), Pause(5_000)]), max_size=6),
     st.data(),

@@ -22,6 +22,7 @@ from juneau.testing.network import (
     Schedule,
     fault_schedules,
 )
+from tests.example_counts import scaled
 
 A, B = "10.0.0.1", "10.0.0.2"
 FIXED = settings(
@@ -85,7 +86,7 @@ SCHEDULES = fault_schedules(
 )
 
 
-@settings(FIXED, max_examples=40)
+@settings(max_examples=scaled(40))
 @given(SCHEDULES)
 def test_a_drawn_schedule_prints_as_its_code_and_can_be_injected(schedule):
     assert eval(repr(schedule), vars(juneau.testing.network).copy()) == schedule

@@ -15,6 +15,7 @@ import juneau.testing.network
 from juneau.netstack.types import Misuse
 from juneau.netstack.wire import pcapng
 from juneau.testing.network import Crash, Delay, Loss, Network, Partition, Schedule, fault_schedules
+from tests.example_counts import scaled
 
 NAMES = ["a", "b", "c"]
 FIXED = settings(
@@ -99,7 +100,7 @@ def test_faults_happen_while_a_call_blocks_the_event_loop():
         assert not net.run(main(), on=net.host("test"))
 
 
-@settings(FIXED, max_examples=40)
+@settings(max_examples=scaled(40))
 @given(fault_schedules(NAMES, start=1, until=7, crash=["c"]))
 def test_a_drawn_schedule_stays_within_its_limits_and_prints_as_its_code(schedule):
     assert eval(repr(schedule), vars(juneau.testing.network).copy()) == schedule

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from juneau.netstack.types import Misuse
 from juneau.testing.network import Loss, Network, Schedule, Split, fault_schedules
+from tests.example_counts import scaled
 
 
 def reads(data, schedule, *, ipv6=False):
@@ -24,7 +25,7 @@ def reads(data, schedule, *, ipv6=False):
             return list(iter(lambda: sock.recv(10_000), b""))
 
 
-@settings(max_examples=15)
+@settings(max_examples=scaled(15))
 @given(st.binary(min_size=1, max_size=60), st.integers(1, 9), st.booleans())
 def test_each_piece_is_a_read_of_its_own(data, size, ipv6):
     schedule = Schedule(Split("server", "client", at=0, size=size))

@@ -20,6 +20,7 @@ from juneau.netstack.types import Misuse
 from juneau.services import VirtualService
 from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
+from tests.example_counts import scaled
 
 OPTIONS = sorted({*socket_options._FLAGS, *socket_options._NUMBERS, *socket_options._STRUCTS})
 NAME = ContextVar("name", default="unset")
@@ -58,7 +59,7 @@ async def request_with_eof(host, request=b"?"):
         return await reader.read()
 
 
-@settings(max_examples=10)
+@settings(max_examples=scaled(10))
 @given(value=st.sampled_from([1, -1, 200, 70_000]) | st.binary(max_size=16))
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 def test_a_transport_takes_the_options_of_a_blocking_socket(kind, value):
