@@ -67,6 +67,11 @@ NEEDS_LINUX = {
     "testing/network/test_like_linux.py",
 }
 """Other systems leave these out: they use Linux's interfaces, or compare juneau with them."""
+PARTS = {
+    "services": {"guard", "local", "netstack", "servers", "services", "sockets"},
+    "tools": {"foreign", "run", "testing", "tunnel"},
+}
+"""The folders of `make test-all PART=…`. The part "cluster" has all others, so that no test is in none."""
 
 CASE_S, FUNCTION_S, FIXTURES_S = 0.5, 10.0, 3.0
 """Limits of the fast tier: for a function's mean case, for all its cases, and for the fixtures of one."""
@@ -76,6 +81,10 @@ def names(test):
     """Return all names that include a test or a file."""
     file = PurePosixPath(test.partition("::")[0])
     return {test, str(file), *map(str, file.parents)}
+
+
+def part_of(test):
+    return next((part for part, folders in PARTS.items() if names(test) & folders), "cluster")
 
 
 def measured(path=MEASURED):
@@ -101,6 +110,7 @@ def too_slow(durations):
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=["fast", "slow"], help="run only this tier; see tests/tiers.py")
+    parser.addoption("--part", choices=[*PARTS, "cluster"], help="run only the folders of this part")
     parser.addoption("--record-tiers", action="store_true", help="update tests/slow.txt from this run")
 
 
@@ -115,6 +125,7 @@ def function_of(nodeid):
 class Tiers:
     def __init__(self, config):
         self._config, self._tier = config, config.getoption("tier")
+        self._part = config.getoption("part")
         self._slow = measured() | NEEDS_FULL_SETUP
         self._durations = []
 
@@ -125,9 +136,12 @@ class Tiers:
         return bool(names(name) & self._slow) and not has_smoke
 
     def pytest_ignore_collect(self, collection_path):
-        if not collection_path.is_relative_to(TESTS):
+        if not collection_path.is_relative_to(TESTS) or collection_path == TESTS:
             return None
-        if sys.platform != "linux" and collection_path.relative_to(TESTS).as_posix() in NEEDS_LINUX:
+        name = collection_path.relative_to(TESTS).as_posix()
+        if sys.platform != "linux" and name in NEEDS_LINUX:
+            return True
+        if self._part and part_of(name) != self._part:
             return True
         if self._tier == "fast" and self._is_left_out(collection_path):
             return True

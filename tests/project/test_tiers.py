@@ -22,12 +22,26 @@ def test_the_lists_name_tests_that_exist():
         return path.exists() and (not function or re.search(rf"\b{function}\b", path.read_text()))
 
     listed = tiers.SMOKE | tiers.NEEDS_FULL_SETUP | slow_sample.ALWAYS | tiers.measured(slow_sample.NIGHTLY)
-    assert [name for name in listed | tiers.NEEDS_LINUX if not exists(name)] == []
+    assert [name for name in listed.union(tiers.NEEDS_LINUX, *tiers.PARTS.values()) if not exists(name)] == []
 
 
 def test_nothing_that_ci_must_run_is_left_to_the_nightly_run():
     nightly = tiers.measured(slow_sample.NIGHTLY)
     assert [function for function in nightly if tiers.names(function) & slow_sample.ALWAYS] == []
+
+
+@pytest.mark.parametrize(
+    ("part", "expected"),
+    [
+        ("services", ["netstack/tcp/test_a.py"]),
+        ("tools", ["testing"]),
+        ("cluster", ["control/services", "new"]),
+    ],
+)
+def test_each_folder_is_collected_for_one_part(part, expected):
+    plugin = tiers.Tiers(Mock(getoption={"part": part}.get))
+    paths = ["netstack/tcp/test_a.py", "testing", "control/services", "new"]
+    assert [path for path in paths if not plugin.pytest_ignore_collect(tiers.TESTS / path)] == expected
 
 
 def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():

@@ -46,4 +46,6 @@ def test_a_target_makes_two_runs_unless_it_has_arguments(target):
         return output.splitlines()[-1]
 
     assert " -m tests.two_runs " in last_command()
+    assert " -m tests.two_runs --part=tools " in last_command("PART=tools")
+    assert " -m pytest --part=services " in last_command("PART=services")
     assert re.search(r" -m pytest .* -x tests/cli$", last_command("ARGS=-x tests/cli"))
