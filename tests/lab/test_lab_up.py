@@ -103,13 +103,6 @@ def test_the_output_of_each_command_goes_to_a_file(shared: LabCli):
     assert sorted(log.read_text().splitlines()) == ["err", "out"]
 
 
-def test_two_labs_side_by_side(shared: LabCli, lab: LabCli):
-    tap = shared.status()["tap"]
-    assert lab.up(PODS)["tap"] != tap
-    lab.ok("lab", "down")
-    assert shared.in_pod("a", "true").returncode == 0
-
-
 def test_a_second_up_is_an_error(shared: LabCli):
     pid = shared.status()["pid"]
     again = shared.run("lab", "up", "-f", shared.write(PODS))

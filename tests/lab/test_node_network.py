@@ -183,6 +183,7 @@ def test_the_service_of_the_api_server(shared: LabCli):
 
 def test_labs_with_the_same_addresses_do_not_disturb_each_other(lab: LabCli, shared: LabCli):
     lab.up(pod("server", "default", "10.244.0.10") + pod("client", "default", "10.244.0.12", serve(80)))
+    assert lab.status()["tap"] != shared.status()["tap"]
     assert answer(shared, "client", "10.244.0.10", 80) == "10.244.0.11"
     assert answer(lab, "server", "10.244.0.12", 80) == "10.244.0.10"
     names = json.loads(lab.in_pod("server", "curl", "-s", f"http://{NODE}:8001/api/v1/pods").stdout)["items"]
