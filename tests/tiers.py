@@ -88,7 +88,7 @@ def part_of(test):
 
 
 def measured(path=MEASURED):
-    return {line for line in path.read_text().splitlines() if not line.startswith("#")}
+    return {line for line in path.read_text().splitlines() if line and not line.startswith("#")}
 
 
 def too_slow(durations):

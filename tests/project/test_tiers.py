@@ -22,7 +22,11 @@ def test_the_lists_name_tests_that_exist():
         return path.exists() and (not function or re.search(rf"\b{function}\b", path.read_text()))
 
     listed = tiers.SMOKE | tiers.NEEDS_FULL_SETUP | slow_sample.ALWAYS | tiers.measured(slow_sample.NIGHTLY)
-    assert [name for name in listed.union(tiers.NEEDS_LINUX, *tiers.PARTS.values()) if not exists(name)] == []
+    assert [
+        name
+        for name in listed.union(tiers.NEEDS_LINUX, slow_sample.ROWS, *tiers.PARTS.values())
+        if not exists(name)
+    ] == []
 
 
 def test_nothing_that_ci_must_run_is_left_to_the_nightly_run():
@@ -51,25 +55,41 @@ def test_a_slow_case_many_cases_or_a_slow_fixture_make_a_test_slow():
     assert tiers.too_slow(durations) == ["a::long", "a::many", "b", "c"]
 
 
-@pytest.mark.parametrize("speed", [1, 4])
-def test_the_longest_functions_run_nightly_until_their_share_of_the_time_is_saved(speed, monkeypatch):
-    monkeypatch.setattr(slow_sample, "NIGHTLY_SHARE", 0.5)
-    durations = [
-        (20, "call", "promises/test_a.py::long"),
-        (18, "setup", "b.py::with_a_slow_fixture"),
-        *[(4, "call", f"b.py::many[{case}]") for case in range(10)],
-        (12, "call", "b.py::long"),
-        (10, "call", "b.py::shorter"),
-    ]
-    lines = [f"{seconds / speed}\t{phase}\ttests/{test}" for seconds, phase, test in durations]
-    assert slow_sample.longest(lines) == ["b.py::long", "b.py::many"]
+@pytest.fixture
+def short_lists(monkeypatch, tmp_path):
+    (tmp_path / "nightly.txt").write_text("# A reason\nbench\n\na.py::listed\n")
+    monkeypatch.setattr(slow_sample, "NIGHTLY", tmp_path / "nightly.txt")
+    monkeypatch.setattr(slow_sample, "ALWAYS", {"bench/b.py::central"})
+    monkeypatch.setattr(slow_sample, "ROWS", {"a.py::table": {"x", "::1"}})
 
 
-def test_the_sample_leaves_out_all_cases_of_a_listed_function_and_no_other():
-    listed = min(tiers.measured(slow_sample.NIGHTLY))
-    items = [Mock(nodeid=f"tests/{listed}{suffix}") for suffix in ("", "[case]", "_too")]
+@pytest.mark.parametrize(
+    ("kept", "left_out"),
+    [
+        (["a.py::listed_too"], ["a.py::listed", "a.py::listed[case]"]),
+        (["bench/b.py::central"], ["bench/b.py::other"]),
+        (["a.py::table[x]", "a.py::table[::1]"], ["a.py::table[xy]"]),
+        (["a.py::table[x]", "a.py::table[renamed]", "a.py::table[xy]"], []),
+    ],
+)
+def test_the_sample_leaves_out_only_what_is_listed(kept, left_out, short_lists):
+    items = [Mock(nodeid=f"tests/{test}") for test in left_out + kept]
     slow_sample.pytest_collection_modifyitems(Mock(), items)
-    assert [item.nodeid for item in items] == [f"tests/{listed}_too"]
+    assert [item.nodeid for item in items] == [f"tests/{test}" for test in kept]
+
+
+def test_the_report_names_the_longest_functions_that_may_leave_the_sample(short_lists):
+    durations = [
+        (100, "call", "a.py::listed"),
+        (20, "call", "bench/b.py::central"),
+        (18, "setup", "a.py::with_a_slow_fixture"),
+        (12, "call", "a.py::long"),
+        *[(4, "call", f"a.py::many[{case}]") for case in range(10)],
+    ]
+    lines = [f"{seconds}\t{phase}\ttests/{test}" for seconds, phase, test in durations]
+    total, *candidates = slow_sample.report(lines)
+    assert "90 of 190 s" in total
+    assert candidates == ["40.0\ta.py::many", "12.0\ta.py::long"]
 
 
 @pytest.mark.slow
