@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import socket
 import sys
 import threading
 from collections import Counter
@@ -21,7 +22,29 @@ def load(longest_s):
                 outcomes.append(f"{connection.host}, {seconds} s: {error!r}")
                 connection.close()
 
+    def run_session(seconds):
+        with (
+            socket.create_connection(("handler.juneau.cluster.local", 7000), 60) as sock,
+            sock.makefile() as answers,
+        ):
+            while not must_end.wait(0.05):
+                sock.sendall(b"%d\n" % seconds)
+                answer = answers.readline().strip() or "cut"
+                outcomes.append(f"handler: {answer}")
+                if answer.endswith(("bye", "cut")):
+                    return
+
+    def client_of_handler(seconds):
+        while not must_end.wait(0.05):
+            try:
+                run_session(seconds)
+            except OSError as error:
+                outcomes.append(f"handler, {seconds} s: {error!r}")
+
     threads = []
+    for seconds in (0, 1, longest_s):
+        threads.append(threading.Thread(target=client_of_handler, args=(seconds,)))
+        threads[-1].start()
     for name in ("asgi", "wsgi", "aiohttp"):
         for seconds in (0, 0, 1, longest_s):
             connection = http.client.HTTPConnection(f"{name}.juneau.cluster.local", timeout=60)

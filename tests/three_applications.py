@@ -1,4 +1,4 @@
-"""A package with an ASGI, a WSGI and an aiohttp application.
+"""A package with an ASGI, a WSGI and an aiohttp application, and a handler.
 
 `/STATUS/SECONDS` answers after that time with the key that the application has read at its start. The status
 0 raises an error. Workers run copies of this file, so it imports nothing from `tests`.
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from juneau.services import VpcService
+from juneau.services import VpcService, get_draining
 
 
 def read_key():
@@ -76,3 +76,20 @@ class Wsgi(Asgi, app=create_wsgi):
 
 class Aiohttp(VpcService, app=create_aiohttp, server_options={"access_log": False}):
     tcp_ports = (80,)
+
+
+class Handler(VpcService):
+    """Answers each line after that many seconds. In a drain, its answer says that it is the last."""
+
+    tcp_ports = (7000,)
+
+    async def start(self):
+        self.key = read_key()
+
+    async def handle_tcp(self, reader, writer):
+        while line := await reader.readline():
+            await asyncio.sleep(int(line))
+            if get_draining().is_set():
+                writer.write(self.key + b" bye\n")
+                return
+            writer.write(self.key + b"\n")

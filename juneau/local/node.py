@@ -30,6 +30,7 @@ from juneau.services import (
     members,
     secret_files,
 )
+from juneau.services.draining import DrainEvent
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.open_servers import random_port
 from juneau.services.runtime import standalone
@@ -136,8 +137,22 @@ class LocalNode:
         """Return each address, port and protocol at which a service listens in any of the VPCs, once."""
         return list(dict.fromkeys(spec.addr for spec in self._registry.bound()[1]))
 
+    def _use_drain_event(self, event: DrainEvent) -> None:
+        """Let a drain or a stop set `event`. Call it before `start`."""
+        self._host._drain_event = event
+
     def drain_applications(self) -> None:
-        self._host._drain_applications()
+        """Begin a drain, for services of every form."""
+        self._host._begin_drain()
+
+    def _accepted_work(self) -> list[tuple[str, int]]:
+        return self._host._accepted_work()
+
+    def _connection_rows(self) -> list[dict[str, str]]:
+        """Return a row with the state of each TCP connection of the services."""
+        return [
+            {"state": each.state.name} for _, stack in self.stacks for each in stack.stack.tcp.connections()
+        ]
 
     async def close(self) -> None:
         await self._host.close(has_grace=True)

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.base import forced_collections, log_levels
-from juneau.base.asyncio_helpers import first_of
+from juneau.base.asyncio_helpers import first_of, until
 from juneau.linux.libc import raise_file_limit
 from juneau.local import added_hosts, sandbox_warnings
 from juneau.local.node import LocalNode, Loop
@@ -33,8 +33,8 @@ from juneau.model.ids import Protocol, ServiceSpec, VirtualAddr
 from juneau.netstack.aio import monotonic_us
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Observer
-from juneau.node.workers import reload
-from juneau.services import LoadError, ServiceError, VirtualService, members, secret_files
+from juneau.node.workers import drain, reload
+from juneau.services import LoadError, ServiceError, VirtualService, draining, members, secret_files
 from juneau.services.framework import USE_ASYNCIO
 from juneau.services.hosting import own_log, process_exit
 from juneau.services.hosting.apps import warning_of
@@ -222,6 +222,7 @@ class _Worker(standalone.NoMaps):
         if fd is not None:
             node.stacks.on_new = lambda stack: stack.observe(_capture(fd))
         relay = Relay(node.add_vpc(VPC, settings=settings))
+        node._use_drain_event(draining.OF_PROCESS)
         self._node = node
         self._service = service
         self._relay = relay
@@ -281,8 +282,18 @@ class _Worker(standalone.NoMaps):
                 break
             self._add_socket(data, fds)
         if data:
-            self._node.drain_applications()
-            await first_of(relay.drain(reload.DRAIN_S), self._next_message())
+            await first_of(self._drain(relay), self._next_message())
+
+    async def _drain(self, relay: Relay) -> None:
+        node = self._node
+        node.drain_applications()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(drain.DRAIN_S):
+                await relay.drain(drain.DRAIN_S)
+                await until(lambda: not node._accepted_work())
+
+        connections = drain.count_unfinished(node._connection_rows())
+        drain.log_end(self._service.name, drain.DRAIN_S, connections, node._accepted_work())
 
 
 def _has_traceback(record: logging.LogRecord) -> bool:

@@ -44,6 +44,10 @@ class JobQueue:
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_closed = False
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._tasks)
+
     def submit(self, job: Job) -> bool:
         """Queue `job` and return True. If the queue is full or closed, discard the job and return False."""
         if self._room <= 0 or self._is_closed:

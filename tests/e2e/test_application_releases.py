@@ -1,4 +1,4 @@
-"""Web applications under load on kept connections, while an upgrade or a new Secret replaces their worker."""
+"""Applications and a handler under load, while an upgrade or a new Secret replaces their worker."""
 
 import json
 import shutil
@@ -34,7 +34,7 @@ def deployed(vpcs, image, tmp_path_factory):
     info = work / "layer/opt/juneau/services/three/three-1.0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Name: three\nVersion: 1.0\n")
-    entry_points = [f"{name} = three_applications:{name.title()}" for name in NAMES]
+    entry_points = [f"{name} = three_applications:{name.title()}" for name in (*NAMES, "handler")]
     (info / "entry_points.txt").write_text("\n".join(["[juneau.services]", *entry_points]))
     shutil.copy(three_applications.__file__, info.parent)
     if not greeting_service.is_mounted(vpcs):
@@ -79,7 +79,7 @@ def test_an_upgrade_fails_no_request(deployed, say):
     with under_load(deployed, say) as outcomes:
         follow(deployed, "upgrade", **VALUES, serviceEnv={"three": {"RELEASE": "2"}})
         wait_until(lambda: not daemons() & old_daemons)
-    assert outcomes.keys() == {"old"}
+    assert outcomes.keys() == {"old", "handler: old", "handler: old bye"}
 
 
 def test_a_new_secret_fails_no_request_and_a_bad_one_is_reported(deployed, say):
@@ -94,4 +94,4 @@ def test_a_new_secret_fails_no_request_and_a_bad_one_is_reported(deployed, say):
         wait_until(lambda: keys_in_use(deployed) == 3 * "new")
         wait_until(lambda: not is_reported())
         time.sleep(25)  # the load must outlast the old worker, which drains for at most 20 s
-    assert outcomes.keys() == {"old", "new"}
+    assert outcomes.keys() == {"old", "new", "handler: old", "handler: old bye", "handler: new"}

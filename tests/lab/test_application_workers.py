@@ -23,7 +23,7 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
         (lab.folder / name).mkdir()
     source = lab.write(Path(three_applications.__file__).read_text(), "code/shop.py")
     lab.write("old", "secret/key")
-    services = [f"--service={source}:{name}" for name in ("Asgi", "Wsgi", "Aiohttp")]
+    services = [f"--service={source}:{name}" for name in ("Asgi", "Wsgi", "Aiohttp", "Handler")]
     lab.up(
         MANIFESTS, *services, f"--service-secret=shop={lab.folder}/secret", "--service-reload-on-secret=shop"
     )
@@ -40,14 +40,14 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
         wait_until(lambda: not Path(f"/proc/{first_pid}").exists())
         outcomes = json.loads(client.communicate(timeout=120)[0])
 
-    assert outcomes.keys() == {"old", "new"}
+    assert outcomes.keys() == {"old", "new", "handler: old", "handler: old bye", "handler: new"}
     events = worker(lab, "shop.py")["events"]
     assert (events["worker.new_secret"], events.get("worker.restarts", 0)) == (2, 0)
 
     # The counts of both processes add up.
     text = scrape(lab)
-    assert total(text, "service_http_requests_total", vpc="blue") == sum(outcomes.values())
-    assert total(text, "service_http_request_duration_seconds_count") == sum(outcomes.values())
+    assert total(text, "service_http_requests_total", vpc="blue") == outcomes["old"] + outcomes["new"]
+    assert total(text, "service_http_request_duration_seconds_count") == outcomes["old"] + outcomes["new"]
 
 
 BLOCKING = """

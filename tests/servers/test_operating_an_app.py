@@ -46,7 +46,7 @@ def test_a_draining_worker_announces_each_close_and_lets_an_idle_connection_wait
                 assert b"close" not in await reader.readuntil(b"none")
             await asyncio.sleep(0.1)
             began = clock()
-            net.node._services._drain_applications()
+            net.node.begin_drain()
 
             await asyncio.sleep(1)
             writer.write(request("/200/0"))

@@ -1,4 +1,4 @@
-"""`--reload`: when a process of services is replaced, and how long it keeps its connections."""
+"""`--reload`: when a process of services is replaced."""
 
 from __future__ import annotations
 
@@ -9,11 +9,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from traceback import walk_tb
-from typing import Final
 
 from juneau.services.load import ServiceReference
-
-DRAIN_S: Final = 20.0
 
 
 class Sources:

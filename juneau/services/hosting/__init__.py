@@ -16,6 +16,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     worker_app, sites, wsgi_pool   the application of a `VpcService`, which runs once for all VPCs
     vpc_in_log        names the VPC in access lines and errors
     blocking_main     runs `def main(): asyncio.run(…)` as a task
+    lingering_close   lets a response arrive that comes before the end of an upload
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers
     wsgi, wsgi_output   run WSGI applications
     header_limit      limits the header of a request to an ASGI application

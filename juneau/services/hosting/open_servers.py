@@ -25,6 +25,7 @@ from juneau.netstack.aio import asyncio_internals
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.transport_socket import StackSocket
+from juneau.services.draining import DrainEvent
 from juneau.services.framework import USE_ASYNCIO, CannotRun, Listener
 from juneau.services.hosting import vpc_in_log
 from juneau.services.hosting.node_udp_sockets import NodeSockets
@@ -63,6 +64,7 @@ class Binder(typing.Protocol):
     """
 
     upstreams: Upstreams
+    drain_event: DrainEvent
 
     def is_taken(self, proto: Protocol, port: int) -> bool:
         """Return whether the service listens at this port already."""
@@ -124,6 +126,10 @@ class OpenServers(Scope):
         self._is_ipv6: dict[Port, bool] = {}
         self.is_closed = False
         """Whether the service has left the VPC. Opening a port then raises OSError."""
+
+    @property
+    def drain_event(self) -> DrainEvent:
+        return self.binder.drain_event
 
     def inside(self, listener: Listener) -> Listener:
         """Return a copy of the listener whose handlers run in this scope, and so open their sockets here."""

@@ -6,9 +6,10 @@ tests/services/test_web_server_internals.py checks each against the installed ve
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import nullcontext
 from contextvars import Context, copy_context
 from functools import cache, partial
@@ -63,6 +64,12 @@ def is_idle_in_uvicorn(connection: object) -> bool:
     if not hasattr(connection, "cycle"):
         return False
     return connection.cycle is None or bool(connection.cycle.response_complete)
+
+
+def tasks_in_uvicorn(server: object) -> Collection[asyncio.Task[None]]:
+    """Return the tasks of the requests of a `uvicorn.Server`, and none for any other object."""
+    state = getattr(server, "server_state", None)
+    return () if state is None else state.tasks
 
 
 def is_idle_in_aiohttp(connection: web.RequestHandler) -> bool:

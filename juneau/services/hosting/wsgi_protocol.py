@@ -11,21 +11,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, cast
+from typing import Any, Final
+
+from juneau.services.hosting import lingering_close
 
 _NO_HOST: Final = b"missing.invalid"
 """The value that stands in for a missing Host header while h11 parses the request."""
-
-
-class _WithClose:
-    """A proxy for a transport that forwards all attributes, but replaces `close` with the given function."""
-
-    def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
-        self._transport = transport
-        self.close = close
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._transport, name)
 
 
 @cache
@@ -74,15 +65,10 @@ def protocol_class() -> type[asyncio.Protocol]:
 
     class WsgiProtocol(H11Protocol):
         _has_eof = False
-        _is_lingering = False
 
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
             self.conn._receive_buffer = buffer_class(self.conn)
-
-        def data_received(self, data: bytes) -> None:
-            if not self._is_lingering:
-                super().data_received(data)
 
         def handle_events(self) -> None:
             super().handle_events()
@@ -93,23 +79,7 @@ def protocol_class() -> type[asyncio.Protocol]:
                 self.cycle.waiting_for_100_continue = False
                 response = h11.InformationalResponse(status_code=100, headers=[], reason="Continue")
                 self.transport.write(self.conn.send(response))
-            if self.cycle is not None and self.cycle.more_body:
-                self.cycle.transport = cast(asyncio.Transport, _WithClose(self.transport, self._linger))
-
-        def _linger(self) -> None:
-            """Close the connection, but only its sending side if the response is complete and the client is
-            still uploading.
-
-            A full close would reset such a client before it reads a response such as 401. So the rest of the
-            upload is discarded, until the client closes or uvicorn's keep-alive timer does.
-            """
-            is_early = self.cycle.response_complete and self.cycle.more_body
-            if is_early and not self._has_eof and not self.transport.is_closing():
-                self._is_lingering = True
-                if self.transport.can_write_eof():  # TLS has no half-close
-                    self.transport.write_eof()
-            else:
-                self.transport.close()
+            lingering_close.enable(self)
 
         def eof_received(self) -> bool:  # type: ignore[override]
             """Keep the connection open if a response is due, because a client may half-close after its

@@ -22,6 +22,7 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.deferred_clients import defer_clients
 from juneau.services import members, readiness
 from juneau.services.framework import FIRST_FOREIGN_ID, Listener, VirtualService, VpcService
+from juneau.services.hosting import web_servers
 from juneau.services.hosting.open_servers import Binder, OpenServers, Port
 from juneau.services.hosting.routing import Clients, Router, Upstreams, parse
 from juneau.services.runtime.desired_bindings import DesiredBindings
@@ -167,6 +168,16 @@ class HostedService:
             if held is not None and any(int(vip.ip) == ip for vip in held.vips):
                 return True
         return False
+
+    def request_tasks(self) -> Iterator[asyncio.Task[None]]:
+        """Yield the tasks of the service's web requests, which include the work after a response."""
+        if self.objects is not None:
+            for site in self.objects.sites:
+                yield from site.tasks()
+
+        for servers in self.servers.values():
+            for server in servers.shutdowns.pending:
+                yield from web_servers.tasks_in_uvicorn(server)
 
     # Listeners and scopes
 

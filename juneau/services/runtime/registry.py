@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -104,6 +104,7 @@ class Binding:
         before those of `_undo`, which undo the other steps.
         """
         self._wait: Callable[[], Awaitable[None]] | None = None  # waits for the cancelled handlers to end
+        self._accepted_work: Callable[[], Collection[object]] = tuple  # what a drain waits for
         self._done: asyncio.Future[None] | None = None  # created when `unregister` begins, done when it ends
 
     @property
@@ -372,6 +373,7 @@ class Registry:
                 context=task_context,
             )
             binding._streams = streams
+            binding._accepted_work = streams._tasks
 
             # Undo callbacks cannot await, so this one only cancels the handlers and collects their tasks.
             # `unregister` then waits for these tasks through `_wait`.
@@ -445,6 +447,7 @@ class Registry:
             await self._open_udp(binding, stack, lambda: endpoint, unordered=unordered, extra=info, **options)
             binding._undo.callback(endpoint.close)
             self._program(binding)  # adds the BPF map entry, so datagrams arrive from now on
+            binding._accepted_work = endpoint.accepted_work
             binding._wait = endpoint.wait  # lets `unregister` wait for running handlers
         return binding
 

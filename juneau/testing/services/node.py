@@ -15,7 +15,7 @@ from juneau.model.ids import ServiceSpec
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
-from juneau.netstack.types import AnyIp, TxPacket, as_ip, format_ip
+from juneau.netstack.types import AnyIp, Misuse, TxPacket, as_ip, format_ip
 from juneau.services import (
     Binding,
     Metrics,
@@ -92,6 +92,20 @@ class Node(Host):
         self._check_restart("restart the node")
         super().restart()
         self._cluster.update(self)
+
+    def begin_drain(self) -> None:
+        """Begin a drain, as an upgrade does: set `get_draining()` for this node's services, and let
+        applications end their connections. Between two runs, it takes effect when the next one begins.
+
+        No other worker takes over, so new connections reach the same services, and nothing is cut. `crash`
+        and `restart` give the node new services.
+        """
+        if not self._is_running:
+            raise Misuse(f"begin_drain: node {self.name} is down")
+        if self.network.loop.is_running():
+            self.boot.run(self._services._begin_drain)
+        else:
+            self.boot.run(self.network.loop.call_soon, self._services._begin_drain)
 
     def _check_restart(self, what: str) -> None:
         for source in self._sources:

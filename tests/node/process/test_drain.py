@@ -1,32 +1,36 @@
-"""How long a node daemon that shuts down waits for connections. tests/e2e has it with a real one."""
+"""How long a node daemon waits for connections and accepted work. tests/e2e has it with a real one."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
 from juneau.node.process.handover import Handovers, drain
+from juneau.node.workers.daemon.channel_to_worker import NoAnswer
+from juneau.node.workers.daemon.worker_lifecycle import Worker
+from juneau.testing.network import Network
 
 
-def node_with(rows: Any) -> Any:
-    """Return a node whose workers report the next of `rows` each time."""
-    workers = SimpleNamespace(ask=AsyncMock(side_effect=rows))
+def node_with(rows: Any, work: Any = set) -> Any:
+    """Return a node whose workers report the next of `rows`, and of `work`, each time."""
+    workers = SimpleNamespace(ask=AsyncMock(side_effect=rows), accepted_work=AsyncMock(side_effect=work))
     return SimpleNamespace(view=None, stacks=[], registry=SimpleNamespace(bindings=list), workers=workers)
 
 
 async def test_new_connections_do_not_delay_the_exit(caplog: pytest.LogCaptureFixture):
     await drain(node_with([{"remote": port}] for port in count()), 20)
-    assert "are reset" not in caplog.text
+    assert "are cut" not in caplog.text
 
 
 async def test_a_connection_that_stays_gets_the_set_time(caplog: pytest.LogCaptureFixture):
     began = asyncio.get_running_loop().time()
-    await drain(node_with([{"remote": 1}] for _ in count()), 0.4)
+    await drain(node_with([{"remote": 1}, {"remote": 2, "state": "FIN_WAIT_2"}] for _ in count()), 0.4)
     assert asyncio.get_running_loop().time() - began > 0.39
     assert "1 connections to services did not end within 0.4 s" in caplog.text
 
@@ -44,3 +48,61 @@ async def test_a_successor_that_is_still_starting_gets_more_than_the_drain_time(
     began = asyncio.get_running_loop().time()
     assert await handovers.run(signalled) == 0
     assert asyncio.get_running_loop().time() - began > 0.19
+
+
+def virtual_seconds_of(work):
+    async def measure():
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        await work(lambda: clock() - began)
+        return round(clock() - began)
+
+    with Network() as net:
+        return net.run(measure(), timeout=600)
+
+
+@pytest.mark.parametrize(("work_s", "expected_s"), [(14, 14), (99, 20)])
+def test_an_upgrade_waits_for_the_work_that_its_connections_leave(work_s, expected_s, caplog):
+    async def upgrade(now):
+        def work():
+            if 5 < now() < 7:
+                raise NoAnswer("blocked")
+            of_new_client = {("other", now())}
+            return of_new_client | {("shop", 1)} if 2 < now() < work_s else of_new_client
+
+        await drain(node_with(lambda *_: [{"remote": 1}] if now() < 3 else [], work), 20)
+
+    assert virtual_seconds_of(upgrade) == expected_s
+    assert ("['shop'] still run" in caplog.text) == (work_s == 99)
+
+
+@pytest.mark.parametrize(
+    ("drain_s", "connections_s", "work_s", "expected_s", "logged"),
+    [
+        (0, 0, 0, 5, "has cut 0 connections"),  # 5 s are for datagrams
+        (0, 0, 14, 14, "has cut 0 connections"),
+        (0, 0, 99, 20, "['shop'] still run"),
+        (10, 99, 0, 20, "2 connections to services did not end within 20 s"),
+        (60, 45, 0, 45, "has cut 0 connections"),
+        (60, 99, 0, 60, "2 connections to services did not end within 60 s"),
+    ],
+)
+def test_the_drain_of_a_replaced_worker(
+    drain_s, connections_s, work_s, expected_s, logged, caplog, monkeypatch
+):
+    async def replace(now):
+        async def ask(what):
+            if 8 < now() < 10:
+                raise NoAnswer("blocked")
+            if what == "work":
+                return [["shop", 1], "invalid"] if now() < work_s else []
+            return [{"state": "ESTABLISHED"}] * 2 if now() < connections_s else []
+
+        process = Mock(session=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
+        await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, drain_s)._drain(process)
+        process.stop.assert_awaited_once()
+
+    monkeypatch.setattr("juneau.node.workers.daemon.worker_lifecycle.version_of", str)
+    caplog.set_level(logging.INFO)
+    assert virtual_seconds_of(replace) == expected_s
+    assert logged in caplog.text

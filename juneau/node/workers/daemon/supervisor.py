@@ -113,6 +113,7 @@ class Workers:
         earlier: Workers | None = None,
         is_takeover: bool = False,
         cluster_ips: IPv4Network | None = None,
+        drain_s: float = 0,
     ) -> None:
         """Start the worker processes: one for the built-in services, and one or more for each package.
 
@@ -127,6 +128,8 @@ class Workers:
 
         `cluster_ips` is a Service CIDR that workers may reach. It applies only if they run in the network
         namespace `settings.netns`, as in a local lab.
+
+        `drain_s` is the daemon's drain time, which a worker also gets after a reload or a new Secret.
         """
         self.netns = settings.netns
         self._cluster_ips = cluster_ips if settings.netns else None
@@ -147,7 +150,7 @@ class Workers:
         for package in packages:
             for shard in settings.options.shards_of(package):
                 config = self._config(package, shard, packages, settings)
-                self._add(Worker(config, self._context, settings.kill_after_s), earlier)
+                self._add(Worker(config, self._context, settings.kill_after_s, drain_s), earlier)
 
         if self._workers:
             # Once a replaced process is gone, reset the connections that clients still have with it.
@@ -354,10 +357,15 @@ class Workers:
         await asyncio.gather(*(worker.release() for worker in self._workers))
 
     def drain(self) -> None:
-        """Let web applications end each connection after its next response, because this daemon will exit."""
+        """Tell third-party services to end their sessions, because this daemon will exit."""
         for worker in self.third_party:
             if worker.serving is not None:
                 worker.serving.session.write(("drain",))
+
+    async def accepted_work(self) -> set[tuple[str, str]]:
+        """Return the handlers and requests that run in the workers. Raises NoAnswer."""
+        of_workers = await asyncio.gather(*(worker.accepted_work() for worker in self._workers))
+        return {work for of_worker in of_workers for work in of_worker}
 
     async def close(self, *, keep_rules: bool = False) -> None:
         """Stop all workers. `keep_rules` leaves the egress rules, which another daemon's workers may need."""
