@@ -1,6 +1,6 @@
 """A network service is a coroutine. Run it: `juneau serve examples/hello.py:handle --tcp 8080`."""
 
-from juneau.services import VirtualService
+from juneau.services import VpcService
 
 
 async def handle(reader, writer):
@@ -22,7 +22,7 @@ async def handle(reader, writer):
     await writer.drain()
 
 
-class Hello(VirtualService):
+class Hello(VpcService):
     """Answers in every Subnet at `.3`: `juneau lab up … --service examples/hello.py:Hello`."""
 
     offset = 3

@@ -12,7 +12,7 @@ from functools import partial
 from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, web
 from yarl import URL
 
-from juneau.services import ServiceSettings, VirtualService
+from juneau.services import ServiceSettings, VpcService
 
 log = logging.getLogger("broker")
 
@@ -29,9 +29,8 @@ class BrokerSettings(ServiceSettings):
     """Whether the broker runs."""
 
 
-class Broker(VirtualService):
+class Broker(VpcService):
     settings_class = BrokerSettings
-    state_per_vpc = True
     pod_env = {"BROKER_URL": "http://broker.juneau.{domain}"}
 
     async def serve(self, vpc):
