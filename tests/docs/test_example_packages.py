@@ -1,0 +1,28 @@
+"""The tests of the example packages pass, run as their user would run them."""
+
+import subprocess
+import sys
+
+from tests.doc_blocks import ROOT, blocks
+
+
+def test_their_tests_pass():
+    command = [sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    command += [
+        "-p",
+        "juneau.testing.network.plugin",
+        "--juneau-check-determinism",
+        "broker",
+        "cache",
+        "collector",
+    ]
+    done = subprocess.run(command, cwd=ROOT / "examples", capture_output=True, text=True, timeout=240)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_guide_to_handlers_quotes_its_examples():
+    files = [*ROOT.glob("examples/cache/*.py"), *ROOT.glob("examples/collector/*.py")]
+    sources = "".join(file.read_text() for file in files)
+    quoted = blocks(ROOT / "docs/services/handlers.md", "python")
+    assert quoted
+    assert [code for code in quoted if code not in sources] == []
