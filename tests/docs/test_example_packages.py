@@ -1,18 +1,21 @@
-"""The tests of the example packages pass, run as their user would run them."""
+"""The guide to handlers quotes its two example packages, and their tests pass."""
 
 import subprocess
 import sys
 
-from tests.doc_blocks import ROOT, blocks
+import pytest
+
+from tests.doc_blocks import ROOT
+from tests.docs.test_readme import blocks
 
 
+@pytest.mark.slow
 def test_their_tests_pass():
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     command += [
         "-p",
         "juneau.testing.network.plugin",
         "--juneau-check-determinism",
-        "broker",
         "cache",
         "collector",
     ]

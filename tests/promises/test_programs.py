@@ -335,6 +335,27 @@ def test_an_account_for_each_vpc_is_no_leak(tmp_path):
 # Web applications
 
 
+@pytest.mark.slow
+def test_stop_can_use_a_pool_that_aiohttp_closes_in_on_shutdown():
+    from aiohttp import web
+
+    events = []
+
+    async def close_pool(app):
+        events.append("on_shutdown")
+
+    app = web.Application()
+    app.on_shutdown.append(close_pool)
+
+    class Shop(VpcService, app=app):
+        async def stop(self):
+            events.append("stop")
+
+    with ServiceNetwork(Shop) as net:
+        assert b" 404 " in net.run(ask("shop", b"GET / HTTP/1.0\r\n\r\n", 8080), on=net.pod("blue"))
+    assert events == ["stop", "on_shutdown"]
+
+
 def test_a_class_keeps_its_own_member_and_keyword_named_app():
     class Labelled:
         def __init_subclass__(cls, app, **keywords):

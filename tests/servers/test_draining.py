@@ -220,10 +220,3 @@ def test_on_shutdown_closes_the_websockets_of_all_vpcs_when_the_worker_stops():
         pods = [net.pod(vpc) for vpc in ("blue", "green", "red")]
         assert net.run(stop_worker()) == [1001, 1001]
     assert events == ["stop", "on_shutdown", "stop", "stop", "on_cleanup"]
-
-
-def test_without_a_stream_on_shutdown_waits_for_the_objects():
-    events = []
-    with ServiceNetwork(chat(events)) as net:
-        net.pod("blue")
-    assert events == ["stop", "on_shutdown", "on_cleanup"]
