@@ -1,12 +1,12 @@
 """The guide to handlers quotes its two example packages, and their tests pass."""
 
+import re
 import subprocess
 import sys
 
 import pytest
 
 from tests.doc_blocks import ROOT
-from tests.docs.test_readme import blocks
 
 
 @pytest.mark.slow
@@ -26,6 +26,6 @@ def test_their_tests_pass():
 def test_the_guide_to_handlers_quotes_its_examples():
     files = [*ROOT.glob("examples/cache/*.py"), *ROOT.glob("examples/collector/*.py")]
     sources = "".join(file.read_text() for file in files)
-    quoted = blocks(ROOT / "docs/services/handlers.md", "python")
+    quoted = re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "docs/services/handlers.md").read_text())
     assert quoted
     assert [code for code in quoted if code not in sources] == []

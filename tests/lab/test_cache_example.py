@@ -50,7 +50,7 @@ def test_each_command_counts_once_and_the_drains_cut_nothing(tmp_path, require):
 
         clients = []
         for tenant in TENANTS:
-            command = "lab", "exec", "-n", tenant, "client", "--", sys.executable, "-c", CLIENT, f"{tenant}:n"
+            command = "lab", "exec", f"{tenant}/client", "--", sys.executable, "-c", CLIENT, f"{tenant}:n"
             clients.append(running.enter_context(lab.start(*command, stdin=subprocess.PIPE)))
         for client in clients:
             assert client.stdout.readline() == "started\n", client.stderr.read()
@@ -69,5 +69,5 @@ def test_each_command_counts_once_and_the_drains_cut_nothing(tmp_path, require):
         assert "still run" not in lab.log()
 
         script = r"printf 'GET green:n\nRESET\nGET green:n\n' | redis-cli -u $REDIS_URL"
-        replies = lab.ok("lab", "exec", "-n", "blue", "client", "--", "sh", "-c", script)
+        replies = lab.ok("lab", "exec", "blue/client", "--", "sh", "-c", script)
         assert [line.split()[0] for line in replies.splitlines() if line] == ["NOPERM", "RESET", "NOAUTH"]
