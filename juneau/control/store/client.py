@@ -24,6 +24,7 @@ from juneau.control.store.interface import (
     StoreError,
     UnknownPath,
     Versions,
+    listed_name,
 )
 from juneau.control.store.status_error_conversion import to_error
 
@@ -84,7 +85,10 @@ class ApiStore:
     async def versions(self, kind: type[R], namespace: str) -> Versions:
         found: dict[str, int] = {}
         async for page in self._served_pages(kind, namespace, EVERYTHING, ONLY_METADATA):
-            found |= {each["metadata"]["name"]: _version(each) for each in page["items"] or ()}
+            for each in page["items"] or ():
+                metadata = each["metadata"]
+                name = listed_name(metadata["name"], metadata.get("namespace", ""), namespace)
+                found[name] = _version(each)
         return Versions(found, _version(page))
 
     async def current_version(self, kind: type[R]) -> int:

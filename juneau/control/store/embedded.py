@@ -45,6 +45,7 @@ from juneau.control.store.interface import (
     NotFound,
     Refused,
     Versions,
+    listed_name,
 )
 
 _HISTORY: Final = 4096
@@ -100,8 +101,12 @@ class EmbeddedStore:
         return Listing([*filter(selector.matches, self.objects.all(kind))], self.version)
 
     async def versions(self, kind: type[R], namespace: str) -> Versions:
-        found = (each for each in self.objects.all(kind) if each.namespace == namespace)
-        return Versions({each.name: int(each.metadata.resource_version) for each in found}, self.version)
+        found = {
+            listed_name(each.name, each.namespace, namespace): int(each.metadata.resource_version)
+            for each in self.objects.all(kind)
+            if namespace in ("", each.namespace)
+        }
+        return Versions(found, self.version)
 
     async def current_version(self, kind: type[R]) -> int:
         return self.version

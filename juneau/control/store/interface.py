@@ -76,9 +76,16 @@ class Listing(NamedTuple, Generic[R]):
 
 class Versions(NamedTuple):
     by_name: Mapping[str, int]
-    """The resource version of each object."""
+    """The resource version of each object, by its `listed_name`."""
     resource_version: int
     """The store's resource version at the time when the objects' names and versions were listed."""
+
+
+def listed_name(name: str, namespace: str, listed_namespace: str) -> str:
+    """Return an object's key in `Versions.by_name`. Only in a list of all namespaces is it NAMESPACE/NAME."""
+    if namespace and not listed_namespace:
+        return f"{namespace}/{name}"
+    return name
 
 
 class Event(NamedTuple, Generic[R]):
@@ -104,7 +111,10 @@ class Store(Protocol):
         """
 
     async def versions(self, kind: type[R], namespace: str) -> Versions:
-        """Return the names and versions of a namespace's objects, by a consistent read of metadata."""
+        """Return the names and versions of a namespace's objects, by a consistent read of metadata.
+
+        If `namespace` is "", return those of all objects of the kind.
+        """
 
     async def current_version(self, kind: type[R]) -> int:
         """Return the resource version that a list of `kind` would have now, without reading its objects."""

@@ -373,6 +373,13 @@ async def test_a_lean_client_leaves_out_what_juneau_does_not_use(socket, client)
     assert (await client.get(Pod, "web", "default")).to_json() == created.to_json()
 
 
+async def test_versions_of_all_namespaces_keep_equal_names_apart(client):
+    made = [await client.create(Pod(metadata=ObjectMeta(name="web", namespace=each))) for each in ("a", "b")]
+    first, second = (int(each.metadata.resource_version) for each in made)
+    assert (await client.versions(Pod, "")).by_name == {"a/web": first, "b/web": second}
+    assert (await client.versions(Pod, "a")).by_name == {"web": first}
+
+
 async def test_large_objects_can_be_watched(client):
     start = (await client.list(Pod)).resource_version
     large = {"a": "x" * 1_000_000}

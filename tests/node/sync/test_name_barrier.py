@@ -127,6 +127,25 @@ async def test_a_new_name_costs_no_request(world):
     world.lagging.get.assert_not_called()
 
 
+@pytest.mark.parametrize(("namespaces", "listed"), [(2, ["n0", "n1"]), (20, [""])])
+async def test_many_dependents_are_listed_and_a_deleted_one_still_delays(world, namespaces, listed):
+    for number in range(20):
+        name = f"db{number // namespaces}, namespace: n{number % namespaces}"
+        await world.create(SHARED.replace("name: db", f"name: {name}"))
+    await world.catch_up()
+    await delete_unseen(world, await world.store.get(res.Service, "db0", "n1"))
+
+    world.lagging.get = AsyncMock(wraps=world.store.get)
+    world.lagging.versions = AsyncMock(wraps=world.store.versions)
+    await world.replace("blue", 3)
+    assert not await is_applied(world, Vpc)
+
+    await world.catch_up()
+    assert world.node.view.vpcs["blue"].vpc_id == 3
+    assert sorted(call.args[1] for call in world.lagging.versions.mock_calls) == listed
+    assert {call.args[1:] for call in world.lagging.get.mock_calls} <= {("db0", "n1")}
+
+
 async def test_a_failed_request_confirms_nothing(world):
     await create(world, res.NATGateway, GATEWAY)
     world.lagging.get = AsyncMock(side_effect=StoreError("no connection"))
