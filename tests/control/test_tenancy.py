@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from juneau.control.api.admission.tenancy import of_backend
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import (
+    Endpoint,
     NetworkInterface,
     OwnerReference,
     Pod,
@@ -89,6 +91,19 @@ async def test_a_running_pod_cannot_move_by_a_changed_annotation(embedded: Clust
             "NamespaceNotAllowed",
             {},
         )
+
+
+@pytest.mark.parametrize(
+    ("kind", "target_namespace", "is_allowed"),
+    [("Pod", "default", True), ("Pod", "", True), ("Pod", "bank", False), ("Node", "default", False)],
+)
+def test_only_an_own_pod_is_a_backend_in_a_forbidden_subnet(kind, target_namespace, is_allowed):
+    objects = kit.existing(OPEN, subnet("a", "blue", more=", allowedNamespaces: {matchLabels: {team: bank}}"))
+    target = {"kind": kind, "namespace": target_namespace, "name": "db"}
+    backend = Endpoint.model_validate({"addresses": ["10.80.0.9"], "targetRef": target})
+
+    refusal = of_backend(objects, parse(WEB)[0], backend, Tenancy())
+    assert (refusal is None) == is_allowed
 
 
 async def test_the_next_pod_of_a_stateful_set_does_not_inherit_revoked_access(embedded: Cluster):
