@@ -160,3 +160,12 @@ async def test_the_client_of_a_lab_gets_the_warnings(tmp_path):
     finally:
         await server.stop()
     assert said == ["Subnet a: spec.vpc: there is no Vpc grün, so it waits (create it)"]
+
+
+@pytest.mark.parametrize(("older", "is_left"), [(plain_service("shop"), True), (in_blue("shop"), False)])
+def test_a_missing_subnet_is_known_to_leave_only_ordinary_services_behind(older, is_left):
+    objects = existing(*BLUE, namespace("shop", ""), older)
+    [new] = parse(namespace("shop", "later"))
+    found = []
+    Admission(INSTALLATION)(objects, new, objects.at(new.key), found)
+    assert any("Services stay where they are" in each.cause for each in found) == is_left

@@ -199,11 +199,16 @@ def _namespace(objects: Objects, made: Namespace) -> Iterator[Refusal]:
     key = Key("Subnet", made.subnet or DEFAULT_SUBNET)
     missing = existing(objects, f"label {ANNOTATION}subnet", key) if key.name != DEFAULT_SUBNET else None
     if missing:
-        yield Refusal(f"{missing.cause}, so new Pods are refused", missing.hint, missing.because)
+        cause = f"{missing.cause}, so new Pods are refused until it is created"
+        yield Refusal(cause, missing.hint, missing.because)
+
     subnet = objects.get(Subnet, key.name)
-    vpc = subnet.spec.vpc if subnet else None
-    here = objects.inside(Service, made.name)
-    left = [each.name for each in here if each.spec.selector and each.vpc != vpc]
+    services = [each for each in objects.inside(Service, made.name) if each.spec.selector]
+    if subnet:
+        left = [each.name for each in services if each.vpc != subnet.spec.vpc]
+    else:
+        # The Subnet may yet be created in the Vpc of the Services, unless that is the cluster network.
+        left = [each.name for each in services if each.vpc == DEFAULT_VPC]
     if left:
         names = ", ".join(left[:_LISTED])
         if len(left) > _LISTED:
