@@ -58,9 +58,23 @@ def test_a_route_through_a_router_admits_its_namespace():
     assert spec["endpointPool"] == {"cidrs": ["10.80.255.0/28"]}
 
 
-def test_an_empty_list_of_domains_is_kept():
-    found = rendered("--set=egress.enabled=true", "--set-json=egress.allowedDomains=[]")
+@pytest.mark.parametrize("value", ["egress", "natGatewaySpec"])
+def test_an_empty_list_of_domains_is_kept(value):
+    found = rendered("--set=egress.enabled=true", f"--set-json={value}.allowedDomains=[]")
     assert found["NATGateway ada"]["spec"]["allowedDomains"] == []
+
+
+def test_free_form_values_are_added_to_the_charts_fields():
+    services = {"dns": {"allow": []}, "ntp": {"enabled": False}, "motd": {"text": "a\n---\n{{ b }}"}}
+    found = rendered(
+        ROUTED,
+        "--set=vpcSpec.service.provider.nodePorts=true",
+        f"--set-json=subnetSpec.virtualServices={json.dumps(services)}",
+    )
+    provider = {"natSourceSubnet": "ada-nodes", "nodePorts": True}
+    assert found["Vpc ada"]["spec"]["service"] == {"internal": True, "provider": provider}
+    assert found["Subnet ada"]["spec"] == {"vpc": "ada", "cidr": "10.80.0.0/24", "virtualServices": services}
+    assert found["Subnet ada-routed"]["spec"]["virtualServices"] == services
 
 
 def test_the_name_of_a_user_stays_text():
@@ -75,6 +89,10 @@ def test_the_name_of_a_user_stays_text():
         ("--set=podSecurity=privileged", "podSecurity"),
         ("--set=egress.allowedDomain={example.com}", "allowedDomain"),
         ("--set=egress.allowedDomains=null", "allowedDomains"),
+        ("--set=natGatewaySpec.allowedDomains=null", "allowedDomains"),
+        ("--set=vpcSpec.allowedNamespaces.matchLabels.team=a", "in otherNamespaces"),
+        ("--set=subnetSpec.vpc=bob", 'subnetSpec.vpc: the chart already sets this field, to "ada"'),
+        ("--set=revoked=yes", "revoked"),
         ("--set=routed.ports={80}", "without routed.cidr"),
         ("--namespace=ada", "could edit Helm's record"),
         ("--name-template=a.b", "no dot"),

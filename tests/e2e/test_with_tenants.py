@@ -108,7 +108,11 @@ def test_revoking_access(juneau):
         said = juneau.kubectl("label", "namespace", "ada", "juneau.loutres.me/subnet-", check=False)
         assert "to revoke access, set it to Revoked" in said
         assert (_is_served(juneau, "ada"), _is_served(juneau, "bob")) == (True, True)
+        follow(juneau, "namespace", PAGE)
+        wait_until(lambda: _new_pod(juneau, "ada-ci") == "Subnet ada.")
+
         follow(juneau, "revoke", PAGE)
+        wait_until(lambda: "ada-ci may not use Vpc ada" in _new_pod(juneau, "ada-ci"))
         wait_until(lambda: "its label juneau.loutres.me/subnet is Revoked" in _new_pod(juneau, "ada"))
         wait_until(lambda: not _is_served(juneau, "ada"))
         allowed = '--for=jsonpath={.status.conditions[?(@.type=="NamespaceAllowed")].status}=False'
@@ -116,15 +120,26 @@ def test_revoking_access(juneau):
         assert _phases(juneau)["web"] == "Running"
         follow(juneau, "disconnect", PAGE)
         assert _phases(juneau) == {}
+        follow(juneau, "restore", PAGE)
+        wait_until(lambda: _new_pod(juneau, "ada") == "Subnet ada.")
+
+        follow(juneau, "label", PAGE)
+        wait_until(lambda: "is Revoked" in _new_pod(juneau, "ada-ci"))
+        follow(juneau, "move", PAGE)
+        wait_until(lambda: _new_pod(juneau, "ada-ci") == "Subnet ada.")
         follow(juneau, "narrow", PAGE)
+        wait_until(lambda: "ada-ci may not use Vpc ada" in _new_pod(juneau, "ada-ci"))
+        follow(juneau, "leave", PAGE)
+        wait_until(lambda: _new_pod(juneau, "ada-ci") == "Subnet .")
+
+        # A selector alone stops Services too.
+        narrowed = {"spec": {"allowedNamespaces": {"matchLabels": {"team": "other"}}}}
+        juneau.kubectl("patch", "vpc/bob", "--type=merge", "-p", json.dumps(narrowed))
         wait_until(lambda: "bob may not use Vpc bob" in _new_pod(juneau, "bob"))
         wait_until(lambda: not _is_served(juneau, "bob"))
-        follow(juneau, "move", PAGE)
-        wait_until(lambda: _new_pod(juneau, "ada") == "Subnet ada.")
-        follow(juneau, "leave", PAGE)
-        wait_until(lambda: _new_pod(juneau, "ada") == "Subnet .")
     finally:
+        juneau.kubectl("delete", "namespace", "ada-ci", "--ignore-not-found")
         for name in ("ada", "bob"):
             juneau.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
-        follow(juneau, "uninstall", PAGE)  # bob still has its label
+        follow(juneau, "uninstall", PAGE)
         juneau.kubectl("delete", "namespace", "juneau-tenants")  # Helm keeps one that it has created

@@ -1,0 +1,178 @@
+"""A tenant that the chart of 0.9.0 has installed goes through the changes of docs/operate/tenants.md."""
+
+import asyncio
+import os
+import re
+import subprocess
+
+import pytest
+
+from juneau.control.api.resources import DNSZone, Namespace, NATGateway, Pod, Subnet, Vpc
+from juneau.model.tenant_trust import Tenancy
+from tests.control.kubernetes_cluster import KubernetesCluster
+from tests.doc_blocks import ROOT, block
+from tests.manifest_text import ours, plain_service, pod
+from tests.waiting import until
+
+pytestmark = pytest.mark.api
+
+FIRST_CHART = "bee1100f1b3d04833d1f30f73c23c52ab7616a1b:deploy/tenant"  # 0.9.0
+UPGRADE = "helm upgrade ada deploy/tenant -n juneau-tenants --reuse-values"
+INSTALL_BOB = "helm install bob deploy/tenant -n juneau-tenants --set routed.cidr=100.80.2.0/24,quota=null"
+
+
+def guide(marker):
+    return block("docs/operate/tenants.md", marker, "sh")
+
+
+class Operator:
+    """Runs commands. Namespaces outlive a test, so `ada` and `bob` get Helm's version as a suffix."""
+
+    def __init__(self, kubeconfig, helm_version):
+        self.helm_version = helm_version
+        self.ada = f"ada{helm_version}"
+        path = f"{os.environ['KUBEBUILDER_ASSETS']}:{os.environ['PATH']}"
+        self._environment = os.environ | {"KUBECONFIG": str(kubeconfig), "PATH": path}
+        if helm_version == 3:
+            folder = subprocess.check_output([ROOT / "e2e/oldest", "helm"], text=True).strip()
+            self._environment["HELM"] = f"{folder}/helm"
+
+    async def run(self, script, *, fails=False):
+        script = re.sub(r"\b(ada|bob)\b", rf"\g<1>{self.helm_version}", script)
+        command = ["bash", "-ec", f'exec 2>&1; helm() {{ scripts/helm "$@"; }}\n{script}']
+        options = {"cwd": ROOT, "env": self._environment, "capture_output": True, "text": True}
+        done = await asyncio.to_thread(subprocess.run, command, **options)  # the webhooks run in this thread
+        assert bool(done.returncode) == fails, done.stdout
+        return re.sub(r"\b(ada|bob)\d", r"\1", done.stdout)
+
+    async def expect_for_new_pod(self, namespace, text):
+        """Wait until a new Pod's Subnet, or the reason for its refusal, has this text."""
+        subnet = r"jsonpath=in {.metadata.annotations.juneau\.loutres\.me/subnet}."
+        trial = f"kubectl run new -n {namespace} --image=none --dry-run=server -o '{subnet}' || true"
+
+        async def has_text():
+            return text in await self.run(trial)
+
+        await until(has_text)
+
+
+@pytest.fixture
+async def cluster(installed):
+    async with KubernetesCluster(installed, tenancy=Tenancy(strict=True)) as cluster:
+        await cluster.start()
+        yield cluster
+        await cluster.stop()
+
+
+@pytest.mark.parametrize("helm_version", [3, 4])
+async def test_a_tenant_is_revoked_grown_and_removed(cluster, installed, tmp_path, helm_version):
+    operator = Operator(installed.plane.admin, helm_version)
+    await operator.run(f"""
+        git archive {FIRST_CHART} | tar -x -C {tmp_path}
+        helm install ada {tmp_path} -n juneau-tenants --create-namespace --set 'users={{dev}}'
+    """)
+    await cluster.write(plain_service(operator.ada))
+
+    await revoke_by_label(operator)
+    await revoke_with_a_second_namespace(operator)
+    await add_and_remove_fields(operator, cluster)
+    await adopt_a_namespace(operator)
+    await add_a_routed_subnet(operator, cluster)
+
+    # No command has lost an earlier value.
+    values = await operator.run("helm get values ada -n juneau-tenants -o json")
+    assert '"users":["dev"]' in values
+    assert '"pods":200' in values
+
+    await remove_the_routed_subnet(operator, cluster)
+    await uninstall(operator, cluster)
+
+
+async def revoke_by_label(operator):
+    await operator.run("kubectl label namespace ada juneau.loutres.me/subnet=Revoked --overwrite")
+    assert "Tenant ada is revoked" in await operator.run(f"{UPGRADE} --set quota.pods=110")
+    await operator.expect_for_new_pod("ada", "is Revoked")
+
+    restore = guide("restore").strip()
+    if operator.helm_version == 4:
+        restore += " --force-conflicts"
+    assert "has its access back" in await operator.run(restore)
+    await operator.expect_for_new_pod("ada", "in ada.")
+
+
+async def revoke_with_a_second_namespace(operator):
+    await operator.run(guide("namespace"))
+    await operator.expect_for_new_pod("ada-ci", "in ada.")
+
+    await operator.run(guide("revoke") + guide("more"))
+    await operator.expect_for_new_pod("ada", "is Revoked")
+    await operator.expect_for_new_pod("ada-ci", "may not use Vpc ada")
+
+    await operator.run(guide("restore"))
+    await operator.expect_for_new_pod("ada", "in ada.")
+    await operator.expect_for_new_pod("ada-ci", "in ada.")
+
+    await operator.run(guide("narrow"))
+    await operator.expect_for_new_pod("ada-ci", "may not use Vpc ada")
+
+
+async def add_and_remove_fields(operator, cluster):
+    async def spec(kind):
+        return (await cluster.store.get(kind, operator.ada)).to_json()["spec"]
+
+    assert (await spec(Vpc))["virtualServices"] == {"ntp": {"enabled": True}}
+    await operator.run("""
+        helm upgrade ada deploy/tenant -n juneau-tenants --reset-then-reuse-values \
+          --set vpcSpec.virtualServices=null,subnetSpec.virtualServices.ntp.enabled=true \
+          --set egress.enabled=true --set-json 'natGatewaySpec.allowedDomains=[]' \
+          --set-json 'limitRange=[{"type": "Container", "defaultRequest": {"cpu": "70m"}}]'
+    """)
+    assert not (await spec(Vpc)).get("virtualServices")
+    assert (await spec(Subnet))["virtualServices"] == {"ntp": {"enabled": True}}
+    assert (await spec(NATGateway))["allowedDomains"] == []
+    assert "cpu: 70m" in await operator.run("kubectl get limitrange tenant -n ada -o yaml")
+
+
+async def adopt_a_namespace(operator):
+    await operator.run("""
+        kubectl patch vpc default --type merge -p '{"spec": {"routedCIDRs": ["100.80.0.0/16"]}}'
+        kubectl create namespace bob
+    """)
+    assert "cannot be imported" in await operator.run(INSTALL_BOB, fails=True)
+    assert "the namespace has no ResourceQuota" in await operator.run(guide("adopt") + INSTALL_BOB)
+    await operator.expect_for_new_pod("bob", "in bob-routed.")
+
+
+async def add_a_routed_subnet(operator, cluster):
+    equal = f"{UPGRADE} --set routed.cidr=100.80.2.0/24"
+    assert "Subnet bob-routed already has" in await operator.run(equal, fails=True)
+    assert (await cluster.store.get(Namespace, operator.ada)).subnet == operator.ada
+
+    overlapping = guide("routed").replace("100.80.1.0/24", "100.80.2.0/25")
+    assert "overlaps Subnet bob-routed" in await operator.run(overlapping, fails=True)
+    await operator.expect_for_new_pod("ada", "in ada.")
+    await cluster.settled()
+
+    # The one warning is true: Helm changes the label a moment before it creates the Subnet.
+    said = await operator.run(guide("routed"))
+    [warning] = [line for line in said.splitlines() if re.search("Namespace|Subnet|Vpc", line)]
+    assert "no Subnet ada-routed, so new Pods are refused until it is created" in warning
+    await operator.expect_for_new_pod("ada", "in ada-routed.")
+
+
+async def remove_the_routed_subnet(operator, cluster):
+    await cluster.apply(pod(f"db, namespace: {operator.ada}"))
+    await operator.run(f"{UPGRADE} --set routed.cidr= --set-json 'routed.ports=[]'")
+    await operator.expect_for_new_pod("ada", "in ada.")
+
+    assert "Subnet ada-routed is still being deleted" in await operator.run(guide("routed"), fails=True)
+    await cluster.store.delete(Pod, "db", operator.ada)
+
+
+async def uninstall(operator, cluster):
+    await cluster.apply(ours("DNSZone", "corp", f"{{vpc: {operator.ada}, domain: corp.example}}"))
+    assert "used by DNSZone corp" in await operator.run(guide("uninstall"), fails=True)
+
+    await cluster.store.delete(DNSZone, "corp")
+    await operator.run(guide("uninstall"))
+    assert [each.name for each in (await cluster.store.list(Vpc)).items] == ["default"]
