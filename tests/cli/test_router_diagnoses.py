@@ -75,6 +75,7 @@ def test_trace_says_why_a_packet_is_not_forwarded(cluster):
         f"{HOST} --router standby --to client:80": "to another router, Pod default/active",
         f"{HOST} --router active --to standby:80": "RouteTable edge, which Subnet edge uses, does not route",
         "10.80.0.77 --router active --to client:80": "does not route 10.80.0.77 to a router",
+        "10.99.0.2 --to client:80": "RouteTable blue does not route 10.99.0.2 to a router",
     }.items():
         assert text in problem(cluster, f"trace --from {ends}")
 

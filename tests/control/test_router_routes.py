@@ -4,10 +4,12 @@ import pytest
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Denied
+from juneau.control.controllers.metrics import ControllerMetrics
 from juneau.model.addressing import InstalledService
 from juneau.services.dns.settings import DnsSettings
 from tests.control.cluster import Cluster, parse
 from tests.manifest_text import ROUTING, backends, ours, service, subnet, vpc
+from tests.scraped_metrics import total
 
 SITE = "192.168.7.0/24"
 NAMED = "router: {namespace: default, name: vpn}"
@@ -100,6 +102,23 @@ async def test_the_condition_reports_a_route_without_traffic(blue, change, reaso
 
     await blue.apply(router_pod(), table())
     assert blue.state(res.RouteTable, "edge", "RoutesActive").status == "True"
+
+
+@pytest.mark.parametrize(
+    "change", [router_pod("false"), table().replace("vpn", "none"), table("10.80.0.128/25")]
+)
+async def test_a_metric_counts_the_routes_without_a_router(blue, change):
+    def counted():
+        metrics = ControllerMetrics()
+        metrics.lead(blue.manager)
+        text = metrics.text().decode()
+        return total(text, "controller_routes_without_router", vpc="blue", route_table="edge")
+
+    await blue.apply(change)
+    assert counted() == 1
+
+    await blue.apply(router_pod(), table())
+    assert counted() == 0
 
 
 async def test_a_range_of_a_subnet_gets_a_warning(blue):

@@ -168,7 +168,8 @@ def test_the_pod_monitors_find_all_parts_and_every_alert_has_data(tenant, ask):
     wait_until(lambda: ask('sum by (job) (up{job=~"juneau-.*"})', "job") == wanted)
     alerts = (ROOT / "docs/operate/monitoring.md").read_text().partition("## Alerts")[2].partition("\n## ")[0]
     only_after_a_fault = {"juneau_controller_pod_not_in_subnet"}  # see test_with_tenants_lost_cni.py
-    for name in set(re.findall(r"juneau_\w+", alerts)) - only_after_a_fault:
+    only_with_routers = {"juneau_controller_routes_without_router"}  # see tests/control/test_router_routes.py
+    for name in set(re.findall(r"juneau_\w+", alerts)) - only_after_a_fault - only_with_routers:
         wait_until(lambda name=name: ask(f"count({name})", ""))
 
 

@@ -56,8 +56,9 @@ def start_site(cleanup, cluster, tenant, folder):
     router_private, router_public = key_pair()
     script = f"""
         echo {site_private} | wg set {link} listen-port 51820 private-key /dev/stdin
-        wg set {link} peer {router_public} allowed-ips 10.80.0.0/16
+        wg set {link} peer {router_public} allowed-ips 10.80.0.0/16,10.96.0.0/12
         ip address add {HOST}/24 dev {link}; ip link set {link} up; ip route add 10.80.0.0/16 dev {link}
+        ip route add 10.96.0.0/12 dev {link}
     """
     site.run("sh", "-ec", script)
 
@@ -131,6 +132,15 @@ def test_names_resolve_in_both_directions(juneau, sites):
     juneau.apply(ours("DNSZone", "corp", vpc="ada", domain="corp.example"))
     juneau.apply(ours("DNSRecord", "erp", zone="corp", name="erp", sources=[{"ip": HOST}]))
     wait_until(lambda: from_pod(juneau, "ada", "erp.corp.example/name") == "ada-site")
+
+
+def test_one_more_rule_opens_the_cluster_ips_to_the_site(juneau, sites):
+    address = sites["ada"].run("dig", "+short", "@10.80.1.2", "web.ada.svc.cluster.local").stdout.strip()
+    assert from_site(sites["ada"], f"{address}/hostname") == ""
+
+    rule = block(PAGE, "cluster-ips", "text")
+    juneau.kubectl("exec", "-n=ada-edge", "deployment/vpn", "--", "nft", f"add rule ip site names {rule}")
+    assert from_site(sites["ada"], f"{address}/hostname") == "ada"
 
 
 def test_a_connection_survives_a_rollout_of_the_router(juneau, sites):

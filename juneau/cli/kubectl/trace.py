@@ -34,7 +34,7 @@ from juneau.cli.kubectl.cluster_client import Cluster, ClusterError
 from juneau.cli.kubectl.describe import place, table_of
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.cli.terminal_output import PARTLY_TRACED
-from juneau.control.api.resources import ANNOTATION, Node, Pod, Service, Subnet
+from juneau.control.api.resources import ANNOTATION, Node, Pod, RouteTable, Service, Subnet
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.node.features.causes import BY_ROUTED_SUBNET, BY_SERVICE
 
@@ -116,8 +116,7 @@ class Trace:
         """
         if pod is None or self._sender or self._node:
             return None
-        subnet = self._cluster.get(Subnet, pod.subnet)
-        table = table_of(self._cluster, subnet) if subnet else None
+        table = self._route_table(pod)
         if table is None:
             return None
         try:
@@ -125,6 +124,10 @@ class Trace:
         except AddressValueError as error:
             raise ClusterError(f"not an address: {error}") from None
         return router_report.router_for(self._cluster, table, address)
+
+    def _route_table(self, pod: Pod) -> RouteTable | None:
+        subnet = self._cluster.get(Subnet, pod.subnet)
+        return table_of(self._cluster, subnet) if subnet else None
 
     def _through_router(self, router: Pod | Finding, host: str, port: str, pod: Pod | None) -> list[Finding]:
         if isinstance(router, Finding):
@@ -259,7 +262,16 @@ class Trace:
         cause = f"{pod} is in Vpc {vpc}, to which the cluster network has no route"
         if self._sender:
             return Finding(cause, f"{BY_SERVICE}; or {BY_ROUTED_SUBNET}")
-        return Finding(cause, "put it behind a NodePort or LoadBalancer Service")
+
+        advice = "put it behind a NodePort or LoadBalancer Service"
+        table = None if self._node else self._route_table(pod)  # --node says that no router is meant
+        if table and any(route.via.type == "router" for route in table.spec.routes):
+            cause += f", and {table} does not route {self._address} to a router"
+            advice = (
+                "if the client is behind a router, as a VPN's tunnel address is, add such a route; "
+                "otherwise the Pod needs a NodePort or LoadBalancer Service"
+            )
+        return Finding(cause, advice)
 
     def _ask(self, source: str, host: str, port: str, **query: str) -> list[Finding]:
         traced = self._cluster.ask(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import cache
 from math import inf
 from typing import Final
 
@@ -14,7 +15,8 @@ from prometheus_client.registry import Collector
 from juneau import __version__
 from juneau.control.api.conversion.recorded_addresses import subnet_of, vpc_of
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.resources import AllocationPool
+from juneau.control.api.graph.routers import active_pod
+from juneau.control.api.resources import AllocationPool, Key, RouteTable, Service
 from juneau.control.controllers.manager import Manager, Result
 
 _BUCKETS: Final = (0.001, 0.01, 0.025, 0.1, 0.25, 1, 2.5, 10, 60)
@@ -73,6 +75,7 @@ class ControllerMetrics:
         text = "For how long changes in the cluster have not reached the leader; 0 while they do."
         yield GaugeMetricFamily("juneau_controller_view_age_seconds", text, manager.informer.age_s)
         yield from _addresses(manager.informer.objects)
+        yield _routes_without_router(manager.informer.objects)
 
 
 def _addresses(objects: Objects) -> Iterator[GaugeMetricFamily]:
@@ -97,3 +100,30 @@ def _addresses(objects: Objects) -> Iterator[GaugeMetricFamily]:
         used.add_metric(values, pool.status.allocated)
         free.add_metric(values, max(pool.status.capacity - pool.status.allocated, 0))
     yield from (used, free)
+
+
+def _routes_without_router(objects: Objects) -> GaugeMetricFamily:
+    """Return a series for each RouteTable that has routes of the type `router`."""
+
+    @cache  # many routes may name one Service
+    def has_active_pod(key: Key) -> bool:
+        service = objects.get(Service, key.name, key.namespace)
+        return service is not None and active_pod(objects, service) is not None
+
+    gauge = GaugeMetricFamily(
+        "juneau_controller_routes_without_router",
+        "Routes of the type router whose packets are dropped.",
+        labels=["vpc", "route_table"],
+    )
+    for table in objects.all(RouteTable):
+        if not any(route.via.type == "router" for route in table.spec.routes):
+            continue
+
+        dropping = 0
+        for route in table.status.routes:
+            router = route.via.router
+            is_forwarded = route.state == "Active" and router is not None and has_active_pod(router.key)
+            if route.via.type == "router" and not is_forwarded:
+                dropping += 1
+        gauge.add_metric([table.spec.vpc, table.name], dropping)
+    return gauge
