@@ -16,6 +16,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, cast
 
 from juneau.netstack.aio.server import ProtocolFactory
+from juneau.services import http_pipelining
 
 if TYPE_CHECKING:
     import uvicorn
@@ -119,7 +120,10 @@ def with_pod_state(factory: ProtocolFactory) -> ProtocolFactory:
 
 
 def attach_caller(protocol: H11Protocol, **further_state: object) -> H11Protocol:
-    """Let the requests of a new connection of uvicorn have their caller, and run in its VPC's scope."""
+    """Let the requests of a new connection of uvicorn have their caller, and run in its VPC's scope. Limit
+    how many of them wait in memory.
+    """
+    http_pipelining.limit_backlog(protocol)
     if hasattr(protocol, "app_state"):  # old versions have no lifespan state
         protocol.app_state = _ConnectionState(protocol, further_state)
 

@@ -1,0 +1,133 @@
+"""Flow control for pipelined HTTP/1.1 requests (RFC 9112, 9.3.2) on uvicorn.
+
+uvicorn resumes reading for each request, however many others wait behind it. With httptools it also parses
+all that it reads, and a parsed request of 30 bytes takes 2.7 kB. So one client could fill the memory of a
+worker that all VPCs share.
+
+With this module, waiting requests stay unparsed, and reading stays paused while they exceed `_BACKLOG_BYTES`.
+TCP then holds the client back, so no request is refused.
+
+It uses private parts of uvicorn and h11. tests/servers/test_pipelining.py fails if those change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cache
+from typing import Any, Final
+
+_BACKLOG_BYTES: Final = 64 * 1024
+"""Up to this backlog, reading goes on, so that a server notices when its client closes."""
+_MIN_SLICE_BYTES: Final = 512
+"""httptools gets at least this much at once, or a body of empty lines would cost a call for each."""
+_END_OF_HEADER: Final = b"\r\n\r\n"
+_MAX_LENGTH_DIGITS: Final = 20  # of 2**64
+
+
+def limit_backlog(protocol: asyncio.Protocol) -> None:
+    """Give flow control to a new connection of uvicorn, if it parses with h11 or httptools."""
+    # A program that runs uvicorn itself chooses the class, so we can only replace it afterwards.
+    original: type = type(protocol)
+    protocol.__class__ = _limited_class(original)
+
+
+@cache
+def _limited_class(original: type) -> type:
+    modules = {each.__module__ for each in original.__mro__}
+    if "uvicorn.protocols.http.httptools_impl" in modules:
+        return _httptools_class(original)
+    if "uvicorn.protocols.http.h11_impl" in modules:
+        return _h11_class(original)
+    return original
+
+
+@cache
+def _flow_control_class() -> Any:
+    from uvicorn.protocols.http.flow_control import FlowControl
+
+    class BacklogFlowControl(FlowControl):
+        backlog_bytes = 0
+
+        def resume_reading(self) -> None:
+            if self.read_paused and self.backlog_bytes <= _BACKLOG_BYTES:
+                super().resume_reading()
+
+    return BacklogFlowControl
+
+
+def _h11_class(base: Any) -> type:
+    class PipelinedH11(base):  # type: ignore[misc]
+        """h11 parses one request at a time, and keeps the rest in its buffer."""
+
+        def connection_made(self, transport: asyncio.Transport) -> None:
+            base.connection_made(self, transport)
+            self.flow = _flow_control_class()(transport)
+
+        def handle_events(self) -> None:
+            base.handle_events(self)
+            if self.flow.read_paused and not self.cycle.more_body:
+                self.flow.backlog_bytes = len(self.conn._receive_buffer)
+
+        def on_response_complete(self) -> None:
+            # The next request may be incomplete. If it is not, `handle_events` pauses again before any read.
+            self.flow.backlog_bytes = 0
+            base.on_response_complete(self)
+
+    return PipelinedH11
+
+
+def _httptools_class(base: Any) -> type:
+    class PipelinedHttpTools(base):  # type: ignore[misc]
+        """httptools cannot pause, so it gets slices, until a request waits in uvicorn's `pipeline`."""
+
+        _unparsed = b""
+        _body_bytes_due = 0
+        """At least this many of the next bytes are body, so they need not be searched for a header."""
+
+        def connection_made(self, transport: asyncio.Transport) -> None:
+            base.connection_made(self, transport)
+            self.flow = _flow_control_class()(transport)
+
+        def data_received(self, data: bytes) -> None:
+            self._parse(self._unparsed + data)
+
+        def on_response_complete(self) -> None:
+            base.on_response_complete(self)  # this begins the next request, which will resume reading
+            if self._unparsed and not self.pipeline and not self.transport.is_closing():
+                self._parse(self._unparsed)
+
+        def _parse(self, data: bytes) -> None:
+            start = 0
+            while start < len(data) and not self.pipeline:
+                found = data.find(_END_OF_HEADER, start + self._body_bytes_due + _MIN_SLICE_BYTES)
+                end = len(data) if found < 0 else found + len(_END_OF_HEADER)
+                self._parse_slice(data[start:end])
+                start = end
+
+                # After an invalid request or an upgrade to WebSocket, uvicorn drops the rest of a read.
+                if start < len(data) and (self.transport.is_closing() or self not in self.connections):
+                    start = len(data)
+
+            self._unparsed = data[start:]
+            self.flow.backlog_bytes = len(self._unparsed)
+            if self._unparsed:
+                self.flow.pause_reading()
+
+        def _parse_slice(self, data: bytes) -> None:
+            previous = self.cycle
+            base.data_received(self, data)
+
+            if self.cycle is not previous and self.cycle.more_body:
+                self._body_bytes_due = _content_length(dict(self.cycle.scope["headers"]))
+            if self._body_bytes_due:
+                self._body_bytes_due = max(0, self._body_bytes_due - len(data))
+
+    return PipelinedHttpTools
+
+
+def _content_length(headers: dict[bytes, bytes]) -> int:
+    """Return the size of a request's body, or 0 if that is not certain."""
+    value = headers.get(b"content-length", b"")
+    if b"transfer-encoding" in headers or not value.isdigit() or len(value) > _MAX_LENGTH_DIGITS:
+        return 0
+    return int(value)

@@ -1,0 +1,118 @@
+"""Pipelined requests wait in TCP's buffers, not in the worker's memory, and each gets its response."""
+
+import asyncio
+import re
+import time
+
+import pytest
+import uvicorn
+
+from juneau.services import VpcService, http_pipelining, load_service
+from juneau.testing.services import ServiceNetwork
+
+
+async def asgi(scope, receive, send):
+    assert scope["type"] == "http"
+    size = 0
+    has_more = True
+    while has_more:
+        message = await receive()
+        size += len(message.get("body", b""))
+        has_more = message.get("more_body")
+    await asyncio.sleep(0.1)
+    await send({"type": "http.response.start", "status": 200})
+    await send({"type": "http.response.body", "body": f"<{scope['path']} {size}>".encode()})
+
+
+def wsgi(environ, start_response):
+    size = len(environ["wsgi.input"].read())
+    time.sleep(0.1)
+    start_response("200 OK", [])
+    return [f"<{environ['PATH_INFO']} {size}>".encode()]
+
+
+async def main():
+    await uvicorn.Server(uvicorn.Config(asgi, http="httptools", log_config=None)).serve()
+
+
+def shop_with(server):
+    if server == "own uvicorn":
+        return load_service(main, name="shop")
+    if server == "wsgi":
+        return type("Shop", (VpcService,), {}, app=wsgi)
+    return type("Shop", (VpcService,), {}, app=asgi, server_options={"http": server})
+
+
+def post(number, body=b"a", fields=b""):
+    return b"POST /%d HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n%b\r\n%b" % (
+        number,
+        len(body),
+        fields,
+        body,
+    )
+
+
+def responses_to(requests, server):
+    """Return the number and the body's size of each request, as the application has seen them."""
+
+    async def client():
+        reader, writer = await asyncio.open_connection("shop", 8000)
+        writer.writelines(requests)
+        responses = await reader.read()  # until the keep-alive timeout
+        writer.close()
+        return [(int(number), int(size)) for number, size in re.findall(rb"</(\d+) (\d+)>", responses)]
+
+    with ServiceNetwork(shop_with(server)) as net:
+        return net.run(client(), on=net.pod("blue"))
+
+
+@pytest.mark.parametrize("server", ["httptools", "h11", "wsgi", "own uvicorn"])
+def test_a_server_reads_and_parses_no_faster_than_it_responds(server, monkeypatch):
+    protocols = []
+    limit_backlog = http_pipelining.limit_backlog
+
+    def record(protocol):
+        protocols.append(protocol)
+        limit_backlog(protocol)
+
+    monkeypatch.setattr(http_pipelining, "limit_backlog", record)
+
+    async def client():
+        reader, writer = await asyncio.open_connection("shop", 8000)
+        writer.write(post(0, bytes(100_000)) + post(1) * 20_000)  # 1 MB of small requests
+        for _ in range(30):
+            await reader.readuntil(b">")
+
+        [protocol] = protocols
+        if hasattr(protocol, "pipeline"):
+            assert len(protocol.pipeline) <= 11  # a slice of 512 bytes has 10 or 11 requests of 52
+            unparsed = protocol._unparsed
+        else:
+            unparsed, _ = protocol.conn.trailing_data
+        writer.transport.abort()
+        return len(unparsed)
+
+    with ServiceNetwork(shop_with(server)) as net:
+        assert 0 < net.run(client(), on=net.pod("blue")) <= (64 + 256) * 1024  # the limit, and one read
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["httptools", "h11"])
+def test_a_thousand_requests_get_their_responses_in_order(server):
+    requests = [post(number, bytes(400)) for number in range(1000)]
+    assert responses_to(requests, server) == [(number, 400) for number in range(1000)]
+
+
+@pytest.mark.parametrize("server", ["httptools", "h11", "wsgi"])
+def test_bodies_above_the_limit_arrive_whole(server):
+    empty_lines = b"\r\n" * 200_000
+    chunked = b"POST /2 HTTP/1.1\r\nHost: shop\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n"
+    requests = [post(0), post(1, empty_lines), chunked % (len(empty_lines), empty_lines), post(3)]
+    assert responses_to(requests, server) == [(0, 1), (1, 400_000), (2, 400_000), (3, 1)]
+
+
+@pytest.mark.parametrize("server", ["httptools", "h11"])
+def test_headers_above_the_limit_arrive_whole(server):
+    cookie = b"Cookie: " + b"a" * 200_000 + b"\r\n"
+    requests = [post(number, fields=cookie) for number in range(4)]
+    assert responses_to(requests, server) == [(0, 1), (1, 1), (2, 1), (3, 1)]
