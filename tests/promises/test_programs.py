@@ -468,6 +468,25 @@ def test_an_access_line_gets_its_vpc_only_in_the_default_format(
     assert re.fullmatch(line, output.getvalue().strip())
 
 
+@right_since("0.10.0", Reason.RESTORED_BEHAVIOUR)
+def test_each_item_of_a_wsgi_stream_is_one_http_chunk():
+    rows = [b'{"row": %d}' % number for number in range(100)]
+
+    def app(environ, start_response):
+        start_response("200 OK", [("Content-Type", "application/json")])
+        yield from rows
+
+    class Shop(VpcService, app=app):
+        tcp_ports = (7000,)
+
+    with ServiceNetwork(Shop) as net:
+        request = b"GET / HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n"
+        response = net.run(ask("shop", request), on=net.pod("blue"))
+
+    sizes_and_chunks = response.partition(b"\r\n\r\n")[2].splitlines()
+    assert sizes_and_chunks[1::2] == [*rows, b""]
+
+
 # Workers
 
 
