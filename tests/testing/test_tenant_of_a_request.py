@@ -127,8 +127,9 @@ def test_access_lines_and_errors_name_the_vpc(form, formatter, caplog, monkeypat
     access = output_of("uvicorn.access", monkeypatch)
     access.setFormatter(formatter)
     of_server = output_of("uvicorn.error", monkeypatch)
+    vpc_in_log.add_to_default_format(of_server)  # it must not name the VPC a second time
     of_app = output_of("shop", monkeypatch)
-    vpc_in_log.add_to_errors(of_app)  # as a worker does with its own handler
+    vpc_in_log.add_to_default_format(of_app)  # as a worker does with its own handler
 
     with ServiceNetwork(form(failing)) as net:
         net.pod("blue")
@@ -137,6 +138,41 @@ def test_access_lines_and_errors_name_the_vpc(form, formatter, caplog, monkeypat
     assert access.stream.getvalue().count("vpc=green") == 1
     assert "Exception in ASGI application vpc=green\n" in of_server.stream.getvalue()
     assert of_app.stream.getvalue() == "no price for tea vpc=green\n"
+
+
+def test_only_our_format_names_the_vpc_of_a_handlers_lines(caplog, monkeypatch):
+    log = logging.getLogger("jump")
+
+    class Shop(VpcService):
+        tcp_ports = (8000,)
+
+        async def handle_tcp(self, reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            log.debug("login of %s", "ann")
+            log.info('{"user": "ann"}')
+            log.warning(ValueError("100%"))
+            log.error("denied")
+
+    ours, reformatted, added = handlers = [logging.StreamHandler(io.StringIO()) for _ in range(3)]
+    monkeypatch.setattr(log, "handlers", handlers)
+    caplog.set_level(logging.DEBUG, "jump")
+    ours.setFormatter(logging.Formatter("%(levelname)s %(message)s"))
+    vpc_in_log.add_to_default_format(ours)
+    vpc_in_log.add_to_default_format(reformatted)
+    reformatted.setFormatter(logging.Formatter("%(juneau_vpc)s: %(message)s"))
+
+    with ServiceNetwork(Shop) as net:
+        net.run(ask(), on=net.pod("blue"))
+
+    assert ours.stream.getvalue().splitlines() == [
+        "DEBUG login of ann vpc=blue",
+        'INFO {"user": "ann"}',
+        "WARNING 100% vpc=blue",
+        "ERROR denied vpc=blue",
+    ]
+    messages = ["login of ann", '{"user": "ann"}', "100%", "denied"]
+    assert added.stream.getvalue().splitlines() == messages
+    assert reformatted.stream.getvalue().splitlines() == [f"blue: {each}" for each in messages]
 
 
 def test_a_failed_task_of_start_is_logged_unless_it_is_awaited(caplog):

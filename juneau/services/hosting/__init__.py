@@ -14,7 +14,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     node_udp_sockets  their sockets in the node's network
     apps              services made of a web application, a factory, or a function that runs a server
     worker_app, sites, wsgi_pool   the application of a `VpcService`, which runs once for all VPCs
-    vpc_in_log        names the VPC in access lines and errors
+    vpc_in_log        names the VPC in a service's log lines
     blocking_main     runs `def main(): asyncio.run(…)` as a task
     lingering_close   lets a response arrive that comes before the end of an upload
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers

@@ -28,7 +28,7 @@ def separate(*names: str) -> None:
     keep_enabled(*names)
 
     for handler in logging.root.handlers:
-        vpc_in_log.add_to_errors(handler)
+        vpc_in_log.add_to_default_format(handler)
     _let_basic_config_set_level()
 
 
