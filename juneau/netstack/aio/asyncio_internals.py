@@ -15,10 +15,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
+from functools import partial
 from operator import attrgetter
 from ssl import MemoryBIO, SSLObject
 from subprocess import Popen
-from typing import Any, Final, TypeAlias, cast
+from typing import IO, Any, Final, TypeAlias, cast
 from weakref import ref
 
 from juneau.netstack.types import Buffer
@@ -94,6 +95,38 @@ def plain_transport(transport: asyncio.BaseTransport) -> asyncio.BaseTransport |
 def is_tls_transport(transport: object) -> bool:
     """Return whether `transport` is a TLS transport of asyncio. One of uvloop does not count."""
     return isinstance(transport, sslproto._SSLProtocolTransport)
+
+
+# Sending files
+
+
+def correct_sendfile(loop: asyncio.AbstractEventLoop) -> None:
+    """Make `loop.sendfile` to our transports start at its `offset`, as sendfile(2) does.
+
+    They get asyncio's fallback, which starts at the file's position if `offset` is 0. A transport never sees
+    the file, so only the loop can correct that. Other transports are not affected.
+    """
+    fallback = getattr(loop, "_sendfile_fallback", None)  # uvloop has none
+    is_corrected = getattr(fallback, "func", None) is _send_from_offset
+    if fallback is not None and not is_corrected:
+        loop._sendfile_fallback = partial(_send_from_offset, fallback)  # type: ignore[attr-defined]
+
+
+async def _send_from_offset(
+    fallback: Callable[..., Awaitable[int]],
+    transport: asyncio.BaseTransport,
+    file: IO[bytes],
+    offset: int,
+    count: int | None,
+) -> int:
+    if isinstance(plain_transport(transport), TransportInternals):
+        seek_if_possible(file, offset)
+    return await fallback(transport, file, offset, count)
+
+
+def seek_if_possible(file: IO[bytes], offset: int) -> None:
+    if hasattr(file, "seekable") and file.seekable():  # asyncio's fallback needs only `readinto`
+        file.seek(offset)
 
 
 # Streams and protocols

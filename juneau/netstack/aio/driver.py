@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from juneau.deprecated.alias_helpers import warn
 from juneau.deprecated.members import Old
+from juneau.netstack.aio.asyncio_internals import correct_sendfile
 from juneau.netstack.aio.connection_data_pump import SND_LIMIT
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.io_scheduler import Scheduler, monotonic_us
@@ -61,6 +62,7 @@ class Driver:
             warn("AsyncStack(gone=)", "on_closed=")
         self.stack = stack
         self.loop = loop if loop is not None else asyncio.get_running_loop()
+        correct_sendfile(self.loop)
         self.clock = clock
         self.name = name
         self.route = route

@@ -77,6 +77,7 @@ async def test_asyncio_has_what_the_functions_use(originals):
     tls = originals[asyncio_internals.TlsInternals]
     owners = [
         asyncio,
+        asyncio.BaseEventLoop,
         asyncio.Future,
         asyncio.Handle,
         asyncio.unix_events,

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
+from juneau.netstack.aio.asyncio_internals import seek_if_possible
 from juneau.netstack.aio.connect import wake
 from juneau.netstack.aio.errors import os_error
 from juneau.sockets.kernel.file import READABLE, WRITABLE, File
@@ -37,6 +38,10 @@ class SocketLoop(SocketCalls, VirtualLoop):
         """The transports of asyncio's own classes, by the descriptors of their sockets. asyncio expects this
         attribute on a loop: the constructor of such a transport adds the entry.
         """
+
+    async def _sock_sendfile_fallback(self, sock: Any, file: Any, offset: int, count: int | None) -> Any:
+        seek_if_possible(file, offset)  # unlike sendfile(2), asyncio's fallback ignores an offset of 0
+        return await super()._sock_sendfile_fallback(sock, file, offset, count)  # type: ignore[misc]
 
     # Readers and writers
 
