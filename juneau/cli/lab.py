@@ -102,6 +102,7 @@ Timeout = Annotated[
     str,
     typer.Option(
         help="How long to wait for a service's start, or for the next Pod to be ready, such as 30s or 5m."
+        " Without this option, a service gets 5m."
     ),
 ]
 Uplink = Annotated[
@@ -114,6 +115,7 @@ _COMMAND_FOLLOWS = {"allow_interspersed_args": False}
 @app.command()
 @handled
 def up(
+    context: typer.Context,
     files: Files,
     more: MoreFiles = None,
     detach: Annotated[
@@ -149,7 +151,7 @@ def up(
     """Start a lab; Ctrl-C takes it down."""
     need_root("lab up")
     settings = named(name, no_offload, audit_policies, no_kernel_dns_cache)
-    settings = replace(settings, start_timeout_s=seconds(timeout, "--timeout"))
+    settings = _with_timeout(settings, timeout, context)
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     options = service_options(
@@ -176,7 +178,9 @@ def up(
             arguments.append("--audit-policies")
         if no_kernel_dns_cache:
             arguments.append("--no-kernel-dns-cache")
-        status = _detached([*arguments, "--timeout", timeout, *settings.tenancy.arguments()])
+        if settings.service_start_timeout_s is not None:
+            arguments += ["--timeout", timeout]
+        status = _detached([*arguments, *settings.tenancy.arguments()])
         _show_up(status, output, name)
         return
     progress = _progress(ready_fd)
@@ -199,6 +203,7 @@ def up(
 @app.command(context_settings=_COMMAND_FOLLOWS)
 @handled
 def run(
+    context: typer.Context,
     files: Files,
     command: Annotated[
         list[str], typer.Argument(metavar="-- CMD...", help="The command to run on the host.")
@@ -236,7 +241,7 @@ def run(
     need_root("lab run")
     argv = _after_dashes(command)
     settings = named(name, no_offload, audit_policies, no_kernel_dns_cache)
-    settings = replace(settings, start_timeout_s=seconds(timeout, "--timeout"))
+    settings = _with_timeout(settings, timeout, context)
     settings = replace(settings, tenancy=tenancy(strict, servers, overlap), uplink=uplink)
     settings = replace(settings, extra_pod_cidrs=extra_pod_cidrs(extra_pod_cidr))
     progress = _progress()
@@ -471,6 +476,14 @@ class _PipeProgress(Progress):
             with suppress(BrokenPipeError):
                 self._pipe.close()
             os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _with_timeout(settings: LabSettings, timeout: str, context: typer.Context) -> LabSettings:
+    timeout_s = seconds(timeout, "--timeout")
+    source = context.get_parameter_source("timeout")
+    if source is not None and source.name == "DEFAULT":  # it is too short for a service that loads a model
+        return replace(settings, start_timeout_s=timeout_s)
+    return replace(settings, start_timeout_s=timeout_s, service_start_timeout_s=timeout_s)
 
 
 def _up_arguments(

@@ -267,6 +267,7 @@ class Lab:
 
     def _give_up(self, waiting: Sequence[res.Pod], when: str) -> None:
         if self._unfinished_start:
+            when = f"after {self._service_start_timeout_s():g} s"
             raise LabError(f"start the lab: {when}, {self._unfinished_start} (--timeout waits longer)")
         if not waiting:
             raise LabError("start the lab: the node daemon has not synced in time (--timeout waits longer)")
@@ -297,11 +298,16 @@ class Lab:
         if starting:
             now = asyncio.get_running_loop().time()
             if not self._unfinished_start:
-                self._start_deadline = now + self.settings.start_timeout_s
+                self._start_deadline = now + self._service_start_timeout_s()
             self._unfinished_start = starting
             if now > self._start_deadline:
                 raise TimeoutError
         return False
+
+    def _service_start_timeout_s(self) -> float:
+        if self.settings.service_start_timeout_s is not None:
+            return self.settings.service_start_timeout_s
+        return max(self.settings.start_timeout_s, _NODE_START_S)
 
     async def close(self) -> None:
         """Tear down. A step that fails is logged and does not stop the next one."""

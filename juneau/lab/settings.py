@@ -47,6 +47,8 @@ class LabSettings:
 
     The lab's own Pods get no addresses from them.
     """
+    service_start_timeout_s: float | None = None
+    """Seconds that a lab waits for a service's start. None means as long as for the node daemon."""
 
     @property
     def state_dir(self) -> Path:
