@@ -1,6 +1,8 @@
 """An application in a real worker: a new Secret under load, and a start that blocks."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -34,6 +36,7 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
         assert client.stdout.readline() == "started\n", client.stderr.read()
         lab.write("bad", "secret/key")
         wait_until(lambda: "the key is invalid (the previous version still serves)" in lab.log())
+        wait_until(lambda: 'event="worker.reload_failed"' in scrape(lab))
         assert worker(lab, "shop.py")["pid"] == first_pid
 
         lab.write("new", "secret/key")
@@ -48,6 +51,44 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
     text = scrape(lab)
     assert total(text, "service_http_requests_total", vpc="blue") == outcomes["old"] + outcomes["new"]
     assert total(text, "service_http_request_duration_seconds_count") == outcomes["old"] + outcomes["new"]
+
+
+def test_no_worker_falls_back_to_its_default_key_when_the_secret_is_deleted(lab):
+    for name in ("code", "secret"):
+        (lab.folder / name).mkdir()
+    source = lab.write(Path(three_applications.__file__).read_text(), "code/shop.py")
+    key = lab.folder / "secret/key"
+    key.write_text("old")
+    secret = f"--service-secret=shop={key.parent}", "--service-reload-on-secret=shop"
+    lab.up(MANIFESTS, f"--service={source}:Asgi", *secret)
+
+    def key_in_use():
+        return lab.run("lab", "exec", "blue", "--", "curl", "-sm30", "asgi/200/0").stdout
+
+    def failed_checks():
+        return worker(lab, "shop.py")["events"].get("worker.reload_failed", 0)
+
+    def wait_for_failed_checks():
+        before = failed_checks()
+        wait_until(lambda: failed_checks() >= before + 2)
+
+    # The successor keeps trying, and would succeed without the bad key.
+    key.write_text("bad")
+    wait_until(failed_checks)
+    key.unlink()
+    wait_until(lambda: "the Secret is deleted or empty" in lab.log())
+    wait_for_failed_checks()
+    assert key_in_use() == "old"
+
+    # Not even a crash starts a process without the key.
+    pid = worker(lab, "shop.py")["pid"]
+    assert pid > 1
+    os.kill(pid, signal.SIGKILL)
+    wait_for_failed_checks()
+    assert worker(lab, "shop.py")["pid"] == 0
+
+    key.write_text("new")
+    wait_until(lambda: key_in_use() == "new")
 
 
 BLOCKING = """

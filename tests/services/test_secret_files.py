@@ -32,3 +32,24 @@ def test_the_digest_follows_the_values_behind_the_kubelets_links(tmp_path):
         (tmp_path / "..data").symlink_to(f"..{number}")
         digests.append(secret_files.digest(tmp_path))
     assert digests[0] == digests[1] != digests[2]
+
+
+async def test_a_secret_is_deleted_only_if_it_has_had_keys(tmp_path):
+    directory = tmp_path / "secret"
+    directory.mkdir()
+    key = directory / "key"
+    watch = secret_files.SecretWatch(directory)
+
+    async def is_deleted():
+        await watch.read_digest()
+        return watch.is_deleted
+
+    assert not await is_deleted()
+    key.touch()
+    assert not await is_deleted()
+    key.unlink()
+    assert await is_deleted()
+    key.touch()
+    assert not await is_deleted()
+    directory.rename(tmp_path / "elsewhere")
+    assert await is_deleted()
