@@ -17,6 +17,7 @@ ERRORS_PER_SECOND: Final = 10
 """The most errors per second that are logged for one port of a service in one Subnet. The next entry says how
 many were left out.
 """
+_WARNING_INTERVAL_S: Final = 60.0
 # The limits for the traceback of one error, with all chained exceptions.
 MAX_CHARS: Final = 8_000
 MAX_LINES: Final = 80
@@ -26,7 +27,7 @@ _PART_LINES: Final = 10
 
 
 class ErrorReporter:
-    """Logs the handler errors of one port of a service in one Subnet, at a limited rate."""
+    """Logs the errors and warnings of one port of a service in one Subnet, at a limited rate."""
 
     def __init__(
         self,
@@ -45,19 +46,36 @@ class ErrorReporter:
         self._spec = spec
         self._limit = RateLimit(ERRORS_PER_SECOND)
         self.suppressed = 0
+        self._warning_limit = RateLimit(1, _WARNING_INTERVAL_S)
+        self._suppressed_warnings = 0
+
+    def warning(self, what: str, *, client: str) -> None:
+        """Log what any client can cause. It has a limit of its own, so that it displaces no error."""
+        if not self._warning_limit.take(time.monotonic()):
+            self._suppressed_warnings += 1
+            return
+
+        self._log(logging.WARNING, what, client, self._suppressed_warnings)
+        self._suppressed_warnings = 0
 
     def error(self, what: str, *, client: str = "", error: BaseException | None = None) -> None:
         if not self._limit.take(time.monotonic()):
             self.suppressed += 1
             return
 
-        more = f" ({self.suppressed} more were not logged)" if self.suppressed else ""
-        self.suppressed = 0
         if error is not None:
             message = str(TracebackException(type(error), error, None, limit=0, compact=True))
             what += f": {type(error).__name__}({_cut(message, _PART_CHARS, _PART_LINES)!r})"
 
-        self._logger.error(
+        self._log(logging.ERROR, what, client, self.suppressed, error)
+        self.suppressed = 0
+
+    def _log(
+        self, level: int, what: str, client: str, suppressed: int, error: BaseException | None = None
+    ) -> None:
+        more = f" ({suppressed} more were not logged)" if suppressed else ""
+        self._logger.log(
+            level,
             "service %s at %s: %s: %s client=%s%s",
             *(self._name, self._spec.addr, what, self._tenant, client or "-", more),
             exc_info=error,

@@ -25,6 +25,7 @@ from juneau.services.framework import FIRST_FOREIGN_ID, Listener, VirtualService
 from juneau.services.hosting import web_servers
 from juneau.services.hosting.open_servers import Binder, OpenServers, Port
 from juneau.services.hosting.routing import Clients, Router, Upstreams, parse
+from juneau.services.metrics import Labels
 from juneau.services.runtime.desired_bindings import DesiredBindings
 from juneau.services.runtime.leftovers import Leftovers, Sweeper
 from juneau.services.runtime.life_cycle import LifeCycle, Program, State
@@ -432,6 +433,8 @@ class HostedService:
             for vip in vips:
                 registry._hold_vip(vip)
                 undo.callback(registry._drop_vip, vip)
+            # A failed `serve` loses its ports until its next attempt, which must not reset its counters.
+            undo.enter_context(registry._keeping_metrics(Labels(vips[0].tenant, self.service.name)))
             self._held[subnet] = _HeldAddresses(vips, undo.pop_all())
 
         # During the start, clients wait for their port instead of being refused.

@@ -17,8 +17,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
@@ -127,7 +127,7 @@ class Binding:
             if self._wait is not None:
                 await self._wait()  # for the handlers to end
         finally:
-            self._registry._retire(self)  # drops the metrics last, as ending handlers still count events
+            self._registry._retire(_labels(self))  # last, because ending handlers still count events
             self._done.set_result(None)
 
     def vacate(self) -> None:
@@ -241,7 +241,7 @@ class Registry:
         self._users: Counter[Labels] = Counter()
         """The number of bindings for each pair of tenant (VPC and Subnet) and service name. When the last is
         gone, the pair's metrics are removed, and their counts are added to those of the placeholder tenant
-        (0, 0).
+        (0, 0). `_keeping_metrics` counts as a binding.
         """
 
         # Link-local addresses, at which several Subnets of one VPC may bind the same port.
@@ -515,7 +515,7 @@ class Registry:
         except BaseException as error:
             self._events(binding)["bind_errors"] += 1
             self._release(binding)
-            self._retire(binding)  # drops the metrics, unless another binding has them too
+            self._retire(_labels(binding))  # drops the metrics, unless another binding has them too
             if isinstance(error, Exception) and not isinstance(error, BindError):
                 raise BindError(f"bind {_describe(binding)}: {str(error) or repr(error)}") from error
             raise
@@ -631,9 +631,18 @@ class Registry:
             self._users[_labels(binding)] -= 1
         binding._undo_port.close()
 
-    def _retire(self, binding: Binding) -> None:
-        """Remove the metrics of the binding's service and tenant, if no other binding has them too."""
-        labels = _labels(binding)
+    @contextmanager
+    def _keeping_metrics(self, labels: Labels) -> Iterator[None]:
+        """Keep a service's metrics for a tenant during the block, even while it has no binding there."""
+        self._users[labels] += 1
+        try:
+            yield
+        finally:
+            self._users[labels] -= 1
+            self._retire(labels)
+
+    def _retire(self, labels: Labels) -> None:
+        """Remove the metrics of a service and tenant, unless they have another user."""
         if self._users[labels] <= 0:
             del self._users[labels]
             self.metrics.retire(*labels)

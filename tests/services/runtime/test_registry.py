@@ -284,6 +284,22 @@ async def test_a_reset_by_the_client_is_not_counted_as_a_handler_error(world, ca
     assert caplog.records == []
 
 
+@pytest.mark.parametrize(
+    ("has_vanished", "counter"), [(True, "tcp.client_gone"), (False, "tcp.handler_errors")]
+)
+async def test_a_timeout_is_a_handler_error_unless_it_is_that_of_the_connection(world, has_vanished, counter):
+    async def handle(reader, writer):
+        await reader.read()
+        raise TimeoutError("of a database")
+
+    await listen(world, handle)
+    transport = world.stack.connect()
+    await settle()
+    transport._end("closed", TimeoutError() if has_vanished else None)
+    await settle()
+    assert world.count(counter) == 1
+
+
 async def test_connections_above_the_limits_are_reset(world):
     await listen(world, silent, limits=TcpLimits(connections=3, connections_per_client=2))
     mine = [world.stack.connect() for _ in range(3)]
