@@ -44,12 +44,8 @@ def shop_with(server):
 
 
 def post(number, body=b"a", fields=b""):
-    return b"POST /%d HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n%b\r\n%b" % (
-        number,
-        len(body),
-        fields,
-        body,
-    )
+    header = b"POST /%d HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n" % (number, len(body))
+    return header + fields + b"\r\n" + body
 
 
 def responses_to(requests, server):
