@@ -36,7 +36,6 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
         assert client.stdout.readline() == "started\n", client.stderr.read()
         lab.write("bad", "secret/key")
         wait_until(lambda: "the key is invalid (the previous version still serves)" in lab.log())
-        wait_until(lambda: 'event="worker.reload_failed"' in scrape(lab))
         assert worker(lab, "shop.py")["pid"] == first_pid
 
         lab.write("new", "secret/key")
@@ -44,6 +43,8 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
         outcomes = json.loads(client.communicate(timeout=120)[0])
 
     assert outcomes.keys() == {"old", "new", "handler: old", "handler: old bye", "handler: new"}
+    # If a retry has read the new key first, the change is noticed only after the drain.
+    wait_until(lambda: worker(lab, "shop.py")["events"]["worker.new_secret"] > 1)
     events = worker(lab, "shop.py")["events"]
     assert (events["worker.new_secret"], events.get("worker.restarts", 0)) == (2, 0)
 
@@ -63,7 +64,7 @@ def test_no_worker_falls_back_to_its_default_key_when_the_secret_is_deleted(lab)
     lab.up(MANIFESTS, f"--service={source}:Asgi", *secret)
 
     def key_in_use():
-        return lab.run("lab", "exec", "blue", "--", "curl", "-sm30", "asgi/200/0").stdout
+        return lab.in_pod("blue", "curl", "-sm30", "asgi.juneau.cluster.local/200/0").stdout
 
     def failed_checks():
         return worker(lab, "shop.py")["events"].get("worker.reload_failed", 0)
@@ -75,6 +76,7 @@ def test_no_worker_falls_back_to_its_default_key_when_the_secret_is_deleted(lab)
     # The successor keeps trying, and would succeed without the bad key.
     key.write_text("bad")
     wait_until(failed_checks)
+    assert total(scrape(lab), "worker_events_total", event="worker.reload_failed") > 0
     key.unlink()
     wait_until(lambda: "the Secret is deleted or empty" in lab.log())
     wait_for_failed_checks()

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from juneau.services import VpcService, get_readiness, http_metrics
+from juneau.services.hosting.wsgi_output import Output
 from juneau.testing.services import ServiceNetwork
 from tests.three_applications import Aiohttp, Asgi, Wsgi
 
@@ -144,13 +145,23 @@ def test_a_streamed_chunk_does_not_wait_for_the_next(size):
         net.run(asyncio.sleep(2))
 
 
-def test_an_endless_download_is_sent_in_large_pieces_and_waits_for_a_slow_reader():
+@pytest.mark.parametrize("has_length", [True, False])
+def test_a_download_waits_for_a_slow_reader_and_is_joined_only_if_it_has_a_length(has_length, monkeypatch):
     written = 0
     is_closed = False
+    piece_sizes = []
+    send = Output._send_checked
+
+    async def record_and_send(output, message):
+        if "body" in message:
+            piece_sizes.append(len(message["body"]))
+        await send(output, message)
+
+    monkeypatch.setattr(Output, "_send_checked", record_and_send)
 
     def app(environ, start_response):
         nonlocal written, is_closed
-        start_response("200 OK", [])
+        start_response("200 OK", [("Content-Length", str(100 << 20))] if has_length else [])
         try:
             while written < 100 << 20:
                 written += 8192
@@ -158,14 +169,17 @@ def test_an_endless_download_is_sent_in_large_pieces_and_waits_for_a_slow_reader
         finally:
             is_closed = True
 
-    async def first_chunk_size():
+    async def read_slowly():
         async with asking("shop", "/") as (reader, _):
             await asyncio.sleep(10)
             await reader.readuntil(b"\r\n\r\n")
-            return int(await reader.readline(), 16)
 
     with ServiceNetwork(shop_of(app)) as net:
-        assert net.run(first_chunk_size(), on=net.pod("blue")) > 100_000
+        net.run(read_slowly(), on=net.pod("blue"))
         net.run(asyncio.sleep(1))
         assert is_closed
     assert written < 8 << 20  # the TCP buffers of both ends, and three pieces of 512 KiB
+    if has_length:
+        assert piece_sizes[0] > 100_000
+    else:
+        assert set(piece_sizes) == {8192}  # the client sees these as HTTP chunks
