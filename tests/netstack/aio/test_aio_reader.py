@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 from juneau.netstack.aio.streams import PIECE_BYTES, StreamReader
 
 LIMIT = 6_000
-FRAME = bytes(range(10, 256)) * 100
+FRAME = bytes(range(11, 256)) * 100  # without a newline
 
 
 class Transport:
@@ -34,18 +35,19 @@ def piece(size: int, *, kind: type = memoryview, newline: bool = False) -> Any:
     return memoryview(b"header" + data)[6:] if kind is memoryview else kind(data)
 
 
-SIZES = st.sampled_from([1, 100, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 9_000, 20_000])
+SIZES = st.sampled_from([1, 100, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, LIMIT, 9_000, 20_000])
 FEEDS = st.builds(
     lambda size, kind, newline: ("feed", piece(size, kind=kind, newline=newline)),
     SIZES, st.sampled_from([memoryview, bytes, bytearray]), st.booleans(),
 )  # fmt: skip
 READS = st.one_of(
     st.tuples(st.just("read"), st.sampled_from([0, 1, 100, PIECE_BYTES, 9_000, 65_536])),
-    st.tuples(st.just("readexactly"), st.sampled_from([0, 1, 5_000, 30_000])),
+    st.tuples(st.just("readexactly"), st.sampled_from([-1, 0, 1, PIECE_BYTES, 5_000, 30_000])),
     st.tuples(st.just("readline")),
     st.tuples(st.just("readuntil"), st.sampled_from([b"\n", b"\r\n"])),
 )
-CALLS = st.lists(st.one_of(FEEDS, READS, st.tuples(st.just("at_eof")), st.tuples(st.just("cancel"))))
+CALL = st.one_of(FEEDS, READS, st.tuples(st.just("at_eof")), st.tuples(st.just("cancel")))
+CALLS = st.lists(st.one_of(CALL, st.tuples(st.just("together"), FEEDS, CALL)))
 
 
 async def play(make: Callable[[], asyncio.StreamReader], calls: list[tuple[Any, ...]]) -> list[object]:
@@ -63,32 +65,96 @@ async def play(make: Callable[[], asyncio.StreamReader], calls: list[tuple[Any, 
             gone = reading.cancelled() or error is not None
             seen.append(repr(error) if gone else reading.result())
             seen.append(getattr(error, "partial", None))
+            seen.append(repr(getattr(error, "__context__", None)))
             reading = None
 
-    for name, *arguments in [*calls, ("eof",), ("read", -1), ("at_eof",)]:
-        if name == "feed":
+    def call(name: str, *arguments: Any) -> None:
+        nonlocal reading
+        if name == "together":  # a blocked read does not run between these calls
+            for each in arguments:
+                call(*each)
+        elif name == "feed":
             reader.feed_data(*arguments)
         elif name == "eof":
             reader.feed_eof()
+        elif name == "reset":
+            reader.set_exception(ConnectionResetError())
         elif name == "at_eof":
             seen.append(reader.at_eof())
         elif name == "cancel" and reading is not None:
             reading.cancel()
         elif name.startswith("read") and reading is None:
             reading = asyncio.create_task(getattr(reader, name)(*arguments))
+
+    for each in [*calls, ("eof",), ("at_eof",), ("read", -1), ("at_eof",)]:
+        call(*each)
         await turn()
         seen.append(tuple(transport.calls))
     assert reading is None
     return seen
 
 
+async def assert_as_asyncio(calls: list[tuple[Any, ...]]) -> None:
+    theirs = await play(lambda: asyncio.StreamReader(LIMIT), calls)
+    assert await play(lambda: StreamReader(LIMIT), calls) == theirs
+
+
 @given(CALLS)
 def test_behaves_as_asyncios_reader(calls: list[tuple[Any, ...]]) -> None:
-    async def main() -> None:
-        theirs = await play(lambda: asyncio.StreamReader(LIMIT), calls)
-        assert await play(lambda: StreamReader(LIMIT), calls) == theirs
+    asyncio.run(assert_as_asyncio(calls))
 
-    asyncio.run(main())
+
+@pytest.mark.parametrize("read", [("readline",), ("readexactly", 5_001)])
+@pytest.mark.parametrize("ends", ["cancel", "eof", "reset", "eof reset"])
+@pytest.mark.parametrize("data", [b"", piece(5_000), piece(5_000, newline=True)], ids=["none", "part", "all"])
+async def test_a_blocked_read_ends_as_asyncios(read: tuple[Any, ...], ends: str, data: bytes) -> None:
+    events = [("feed", data), *((name,) for name in ends.split())]
+    await assert_as_asyncio([read, *events, read])
+    await assert_as_asyncio([read, ("together", *events), read])
+
+
+@pytest.mark.parametrize("size", [LIMIT - 1, LIMIT, LIMIT + 1, 3 * LIMIT])
+async def test_a_line_has_asyncios_limit(size: int) -> None:
+    await assert_as_asyncio([("readline",), ("feed", piece(size, newline=True))])
+    await assert_as_asyncio([("readline",), ("feed", piece(size)), ("feed", b"\nnext")])
+
+
+@pytest.mark.parametrize("size", [1, PIECE_BYTES])
+async def test_a_reader_with_unread_data_is_not_at_eof(size: int) -> None:
+    reader = StreamReader()
+    reader.feed_data(piece(size))
+    reader.feed_eof()
+    assert not reader.at_eof()
+    assert await reader.read(size) == FRAME[:size]
+    assert reader.at_eof()
+
+
+@pytest.mark.parametrize("sizes", [[10], [PIECE_BYTES, 1], [PIECE_BYTES, 1, 1]])
+async def test_a_message_in_tiny_segments_needs_little_more_than_its_size(sizes: list[int]) -> None:
+    segments = [piece(size) for size in sizes] * 200
+    message = b"".join(segments)
+    reader = StreamReader()
+    reading = asyncio.create_task(reader.readexactly(len(message) + 1))
+    for segment in segments:
+        reader.feed_data(segment)
+        await asyncio.sleep(0)
+
+    frames = [each.obj for each in reader._pieces if isinstance(each, memoryview)]
+    held_bytes = sum(map(sys.getsizeof, [reader._gathered, reader._pieces, *reader._pieces, *frames]))
+    assert held_bytes < 1.2 * len(message)  # a bytearray grows by an eighth
+
+    reader.feed_data(b"!next")
+    assert await reading == message + b"!"
+
+
+async def test_readexactly_does_not_copy_while_it_waits() -> None:
+    reader, data = StreamReader(), bytes(PIECE_BYTES)
+    reader.feed_data(data)
+    reading = asyncio.create_task(reader.readexactly(PIECE_BYTES + 1))
+    await asyncio.sleep(0)
+    assert reader._pieces[0] is data
+    reader.feed_data(b"!")
+    assert await reading == data + b"!"
 
 
 async def test_a_large_piece_is_not_copied() -> None:
