@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
-from typing import Final, NamedTuple
+from collections.abc import Hashable
+from typing import Final, TypeAlias
 
 from juneau.netstack.counters import Counters
 from juneau.netstack.limits import Limits
@@ -19,37 +20,29 @@ from juneau.netstack.wire.ip import IpHeader, max_payload, reassembled_header
 FRAGMENT_OVERHEAD: Final = 256
 """The bytes that are counted for the Python objects of each fragment and each datagram."""
 
-
-class _Key(NamedTuple):
-    src: int
-    dst: int
-    ident: int
-    proto: int
-    """The IPv4 protocol, or 0 for IPv6, where only the Next Header field of the first fragment counts."""
-    path: Path
+ExpiredDatagram: TypeAlias = tuple[IpHeader, Buffer, Path]
+"""The header, the packet and the path of the first fragment of a datagram that has timed out."""
 
 
-class _Fragment(NamedTuple):
-    start: int
-    end: int
-    payload: memoryview
+class _Fragment:
+    __slots__ = ("end", "is_last", "payload", "start")
 
-
-class ExpiredDatagram(NamedTuple):
-    """A datagram that timed out although its first fragment had arrived."""
-
-    header: IpHeader
-    packet: Buffer
-    """The first fragment, as received."""
-    path: Path
+    def __init__(self, start: int, payload: memoryview, is_last: bool) -> None:
+        self.start = start
+        self.end = start + len(payload)
+        self.payload = payload
+        self.is_last = is_last
 
 
 class _Datagram:
     """The fragments received of one datagram, sorted and disjoint."""
 
-    __slots__ = ("charge", "deadline", "discarded", "first", "fragments", "got", "size")
+    __slots__ = ("charge", "deadline", "discarded", "dst", "first", "fragments", "got", "key", "path", "size")
 
-    def __init__(self, deadline: Micros) -> None:
+    def __init__(self, key: Hashable, dst: int, path: Path, deadline: Micros) -> None:
+        self.key = key
+        self.dst = dst
+        self.path = path
         self.deadline = deadline
         self.fragments: list[_Fragment] = []
         self.first: tuple[IpHeader, Buffer] | None = None
@@ -58,28 +51,32 @@ class _Datagram:
         self.charge = FRAGMENT_OVERHEAD
         self.discarded = False
 
-    def fits(self, fragment: _Fragment, last: bool) -> bool:
+    def place_of(self, fragment: _Fragment) -> int:
+        """Return the index in `fragments` at which `fragment` belongs."""
+        if not self.fragments or self.fragments[-1].start < fragment.start:
+            return len(self.fragments)  # fragments usually arrive in order
+        return bisect_left(self.fragments, fragment.start, key=_start)
+
+    def fits(self, fragment: _Fragment, place: int) -> bool:
         """Return False if `fragment` overlaps another one or contradicts the datagram's size."""
-        place = bisect_left(self.fragments, fragment.start, key=_start)
         if place and self.fragments[place - 1].end > fragment.start:
             return False
         if place < len(self.fragments) and self.fragments[place].start < fragment.end:
             return False
         if self.size is not None:
-            return not last and fragment.end <= self.size
-        return not last or not self.fragments or self.fragments[-1].end <= fragment.start
+            return not fragment.is_last and fragment.end <= self.size
+        return not fragment.is_last or place == len(self.fragments)
 
-    def repeats(self, fragment: _Fragment, last: bool) -> bool:
-        place = bisect_left(self.fragments, fragment.start, key=_start)
+    def repeats(self, fragment: _Fragment, place: int) -> bool:
         if place == len(self.fragments):
             return False
-        start, end, _ = self.fragments[place]
-        return (start, end) == (fragment.start, fragment.end) and (self.size == end) == last
+        held = self.fragments[place]
+        return held.start == fragment.start and held.end == fragment.end and held.is_last == fragment.is_last
 
-    def insert(self, fragment: _Fragment, last: bool) -> None:
-        self.fragments.insert(bisect_left(self.fragments, fragment.start, key=_start), fragment)
+    def insert(self, fragment: _Fragment, place: int) -> None:
+        self.fragments.insert(place, fragment)
         self.got += fragment.end - fragment.start
-        if last:
+        if fragment.is_last:
             self.size = fragment.end
 
     def discard(self) -> None:
@@ -97,8 +94,8 @@ class Reassembler:
     def __init__(self, limits: Limits, counters: Counters) -> None:
         self._limits = limits
         self._counters = counters
-        self.datagrams: OrderedDict[_Key, _Datagram] = OrderedDict()  # oldest first, so in order of expiry
-        self._of_path: dict[Path, OrderedDict[_Key, None]] = {}
+        self.datagrams: OrderedDict[Hashable, _Datagram] = OrderedDict()  # oldest first: in order of expiry
+        self._of_path: dict[Path, OrderedDict[_Datagram, None]] = {}
         self.held_bytes = 0
         """Bytes counted towards `limits.fragment_bytes`."""
 
@@ -113,90 +110,101 @@ class Reassembler:
         Return None while fragments are missing, or if this one is dropped.
         """
         self._counters.add("ip.fragments")
-        fragment = _Fragment(header.frag_offset, header.frag_offset + len(payload), payload)
-        reason = _bad_shape(header, fragment)
+        src = header.src
+        fragment = _Fragment(header.frag_offset, payload, not header.mf)
+        reason = _bad_shape(src, fragment)
         if reason:
             self._counters.drop(reason)
             return None
-        key = _Key(header.src, header.dst, header.ident, 0 if is_ipv6(header.src) else header.proto, path)
+
+        # In IPv6, only the Next Header field of the first fragment counts.
+        proto = 0 if is_ipv6(src) else header.proto
+        key = src, header.dst, header.ident, proto, path
         datagram = self.datagrams.get(key)
         if datagram is not None and now >= datagram.deadline:  # expired, but its timer has not run yet
-            self._remove(key)
+            self._remove(datagram)
             self._counters.add("ip.reassembly_timeout")
             datagram = None
         if datagram is None:
-            datagram = self._open(key, now)
-        return self._add(key, datagram, fragment, header, packet)
+            datagram = _Datagram(key, header.dst, path, now + self._limits.fragment_timeout)
+            self._open(datagram)
+        return self._add(datagram, fragment, header, packet)
 
     def _add(
-        self, key: _Key, datagram: _Datagram, fragment: _Fragment, header: IpHeader, packet: Buffer
+        self, datagram: _Datagram, fragment: _Fragment, header: IpHeader, packet: Buffer
     ) -> bytes | None:
         if datagram.discarded:
             self._counters.drop("ip.fragment_overlap")
             return None
-        if datagram.repeats(fragment, not header.mf):
+
+        place = datagram.place_of(fragment)
+        if datagram.repeats(fragment, place):
             self._counters.drop("ip.fragment_duplicate")
             return None
-        if not datagram.fits(fragment, not header.mf):
+        if not datagram.fits(fragment, place):
             self._counters.drop("ip.fragment_overlap")
             self._charge(datagram, FRAGMENT_OVERHEAD - datagram.charge)
             datagram.discard()
             return None
-        datagram.insert(fragment, not header.mf)
+
+        datagram.insert(fragment, place)
         if fragment.start == 0:
             datagram.first = header, packet
         if datagram.got == datagram.size:
-            self._remove(key)
+            self._remove(datagram)
             return self._join(datagram)
+
         # The stored view keeps the whole packet in memory, so all of it counts.
         self._charge(datagram, len(packet) + FRAGMENT_OVERHEAD)
-        self._evict(key)
+        self._evict(datagram)
         return None
 
     def _join(self, datagram: _Datagram) -> bytes | None:
         assert datagram.first is not None  # disjoint fragments that add up to the size include offset 0
-        header = reassembled_header(*datagram.first, datagram.got)
+        first_header, first_packet = datagram.first
+        header = reassembled_header(first_header, first_packet, datagram.got)
         if header is None:
             self._counters.drop("ip.fragment_too_long")
             return None
         self._counters.add("ip.reassembled")
-        return b"".join((header, *(fragment.payload for fragment in datagram.fragments)))
+        return b"".join([header, *[fragment.payload for fragment in datagram.fragments]])
 
     def expire(self, now: Micros) -> list[ExpiredDatagram]:
         """Remove expired datagrams. Return those whose first fragment had arrived: they get ICMP time
         exceeded.
         """
-        expired = []
+        expired: list[ExpiredDatagram] = []
         while self.datagrams:
-            key, datagram = next(iter(self.datagrams.items()))
+            datagram = next(iter(self.datagrams.values()))
             if datagram.deadline > now:
                 break
-            self._remove(key)
+            self._remove(datagram)
             if datagram.discarded:
                 continue
             self._counters.add("ip.reassembly_timeout")
             if datagram.first is not None:
-                expired.append(ExpiredDatagram(*datagram.first, key.path))
+                header, packet = datagram.first
+                expired.append((header, packet, datagram.path))
         return expired
 
     def next_timeout(self) -> Micros | None:
         return next(iter(self.datagrams.values())).deadline if self.datagrams else None
 
     def remove_address(self, ip: int) -> None:
-        for key in [key for key in self.datagrams if key.dst == ip]:
-            self._remove(key)
+        for datagram in list(self.datagrams.values()):
+            if datagram.dst == ip:
+                self._remove(datagram)
 
-    def _open(self, key: _Key, now: Micros) -> _Datagram:
-        datagram = self.datagrams[key] = _Datagram(now + self._limits.fragment_timeout)
-        self._of_path.setdefault(key.path, OrderedDict())[key] = None
+    def _open(self, datagram: _Datagram) -> None:
+        self.datagrams[datagram.key] = datagram
+        self._of_path.setdefault(datagram.path, OrderedDict())[datagram] = None
         self.held_bytes += datagram.charge
-        return datagram
 
     def _charge(self, datagram: _Datagram, amount: int) -> None:
         datagram.charge += amount
         self.held_bytes += amount
 
-    def _evict(self, latest: _Key) -> None:
+    def _evict(self, latest: _Datagram) -> None:
         """Remove datagrams until the limits hold, after a fragment of the datagram `latest` has arrived.
 
         Each step removes the oldest datagram that arrived over the same path as `latest`. If that would be
@@ -207,27 +215,27 @@ class Reassembler:
             or len(self.datagrams) > self._limits.fragment_datagrams
         ):
             own = next(iter(self._of_path[latest.path]))
-            oldest = next(iter(self.datagrams))
-            victim = own if own != latest else oldest
+            oldest = next(iter(self.datagrams.values()))
+            victim = own if own is not latest else oldest
             self._remove(victim)
-            if victim == latest:
+            if victim is latest:
                 self._counters.drop("ip.fragment_limit")
                 return
             self._counters.add("ip.fragment_limit")
 
-    def _remove(self, key: _Key) -> None:
-        datagram = self.datagrams.pop(key)
+    def _remove(self, datagram: _Datagram) -> None:
+        del self.datagrams[datagram.key]
         self.held_bytes -= datagram.charge
-        of_path = self._of_path[key.path]
-        del of_path[key]
+        of_path = self._of_path[datagram.path]
+        del of_path[datagram]
         if not of_path:
-            del self._of_path[key.path]
+            del self._of_path[datagram.path]
 
 
-def _bad_shape(header: IpHeader, fragment: _Fragment) -> str | None:
+def _bad_shape(src: int, fragment: _Fragment) -> str | None:
     size = fragment.end - fragment.start
-    if fragment.end > max_payload(header.src):
+    if fragment.end > max_payload(src):
         return "ip.fragment_too_long"
-    if size == 0 or (header.mf and size % 8):
+    if size == 0 or (not fragment.is_last and size % 8):
         return "ip.bad_fragment"
     return None

@@ -213,7 +213,7 @@ class Stack:
     def _receive(self, packet: Buffer, path: Path, now: Micros, csum_ok: bool = False) -> None:
         """Check the header of an IP packet, and pass its payload to TCP, UDP or ICMP.
 
-        Only the usual packet is handled here: valid IPv4 for this stack, unfragmented and without options.
+        Only the usual packet is handled here: valid IPv4 for this stack, without options.
         All others go to `_receive_general`.
 
         This is the fast path, so the checks are written out in one condition, without calls.
@@ -237,8 +237,7 @@ class Stack:
             and (
                 dst in self.addresses or (self._udp.any_source and dst < _IPV4_MULTICAST and dst >> 24 != 127)
             )
-            # It is whole and intact.
-            and not flags_offset & FRAGMENT_MASK
+            # It is intact.
             and HEADER_BYTES <= total_length <= size
             and header_sum % 0xFFFF == 0
             # It is from another host. The rare sources in 240.0.0.0/4 take the general path.
@@ -251,6 +250,12 @@ class Stack:
 
         if size - total_length > MAX_PADDING:
             packet = bytes(packet[:total_length])  # a queued view would keep the padding in memory
+
+        if flags_offset & FRAGMENT_MASK:
+            self._reassemble(
+                _make_header(fields), memoryview(packet)[HEADER_BYTES:total_length], packet, path, now
+            )
+            return
 
         # Copying a small segment is cheaper than making a view of it.
         if proto == PROTO_TCP and size <= COPY_BYTES and type(packet) is bytes:
@@ -335,10 +340,16 @@ class Stack:
         elif is_reassembled:  # IPv6 fragments inside fragments
             self.counters.drop("ip.bad_fragment")
         else:
-            whole = self._reassembler.receive(header, payload, packet, path, now)
-            if whole is not None:
-                # `csum_ok` holds for whole packets only, so the checksum of fragments is always verified.
-                self._receive_local(parse_header(whole), whole, path, now, csum_ok=False, is_reassembled=True)
+            self._reassemble(header, payload, packet, path, now)
+
+    def _reassemble(
+        self, header: IpHeader, payload: memoryview, packet: Buffer, path: Path, now: Micros
+    ) -> None:
+        """Store a fragment, and deliver its datagram if that is whole now."""
+        whole = self._reassembler.receive(header, payload, packet, path, now)
+        if whole is not None:
+            # `csum_ok` holds for whole packets only, so the checksum of fragments is always verified.
+            self._receive_local(parse_header(whole), whole, path, now, csum_ok=False, is_reassembled=True)
 
     def receive_batch(self, frames: list[bytes], ip_at: int, path: Path, now: Micros) -> bool:
         """Receive a batch of UDP datagrams of one IPv4 flow. Their IP headers begin at `ip_at`.

@@ -1,4 +1,7 @@
-"""The Internet checksum (RFC 1071), computed modulo 0xffff on one large integer.
+"""The Internet checksum (RFC 1071), computed modulo 0xffff.
+
+The interpreter is fastest if it treats the data as one large integer. Compiled code adds the bytes in a loop,
+which takes a sixth of that time.
 
 A sum is a one's complement number 0..0xffff; it is 0 only if all bytes are zero. The sum of adjacent
 pieces is `fold` of the total of their sums, if every piece but the last has an even length.
@@ -9,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from juneau.netstack.mypyc_attr import i64
 from juneau.netstack.types import Buffer
+from juneau.netstack.wire.compiled_header_reader import IS_COMPILED
 
 _WIDTHS: Final = [(1_536 << step, (1 << (1_536 << step)) - 1) for step in range(9)]
 _HALVINGS: Final = [_WIDTHS[:count][::-1] for count in range(10)]
@@ -26,6 +31,9 @@ def fold(total: int) -> int:
 
 
 def ones_sum(data: Buffer) -> int:
+    if IS_COMPILED:
+        return _sum_by_bytes(data if type(data) is bytes else bytes(data))
+
     total = int.from_bytes(data, "big")
     size = len(data)
     if 512 <= size < 131_072:
@@ -34,6 +42,21 @@ def ones_sum(data: Buffer) -> int:
     if size & 1:
         total <<= 8
     return total % 0xFFFF or (0xFFFF if total else 0)  # this is `fold`, without the cost of a call
+
+
+def _sum_by_bytes(data: bytes) -> int:
+    """Return `ones_sum`, computed in machine integers."""
+    last: i64 = len(data) - 1
+    high: i64 = 0
+    low: i64 = 0
+    at: i64 = 0
+    while at < last:
+        high += data[at]
+        low += data[at + 1]
+        at += 2
+    if at == last:  # an odd length is padded with a zero
+        high += data[at]
+    return fold((high << 8) + low)
 
 
 def ones_sum_of(pieces: Iterable[Buffer]) -> int:

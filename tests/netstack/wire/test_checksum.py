@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from juneau.netstack.wire.checksum import checksum, fold, ones_sum, ones_sum_of, pseudo_sum
+from juneau.netstack.wire.checksum import _sum_by_bytes, checksum, fold, ones_sum, ones_sum_of, pseudo_sum
 from juneau.testing.packets import internet_checksum, pseudo_header
 
 
@@ -23,6 +23,13 @@ def test_edge_cases_agree_with_the_reference(data: bytes):
 def test_agrees_with_the_reference(data: bytes):
     assert checksum(data) == internet_checksum(data)
     assert checksum(memoryview(data)) == internet_checksum(data)
+
+
+@pytest.mark.parametrize("size", [0, 1, 2, 3, 8_000, 65_535])
+@pytest.mark.parametrize("pattern", [b"\0", b"\xff", b"\x01\x80\xfe"])
+def test_the_loop_of_compiled_code_agrees_with_the_reference(pattern: bytes, size: int):
+    data = (pattern * size)[:size]
+    assert 0xFFFF - _sum_by_bytes(data) == internet_checksum(data)
 
 
 @given(st.lists(st.binary(max_size=9), max_size=6))
