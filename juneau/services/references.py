@@ -56,7 +56,10 @@ class ServiceReference(NamedTuple):
         if self.file is not None:
             return self.file
         top = self.name.partition(":")[0].partition(".")[0]
-        spec = _in_working_directory(top) or _installed_spec(top)
+        if self.site:  # which is not on the daemon's path
+            spec = importlib.machinery.PathFinder.find_spec(top, [self.site])
+        else:
+            spec = _in_working_directory(top) or _installed_spec(top)
         return Path(spec.origin) if spec is not None and spec.has_location and spec.origin else None
 
     @property

@@ -1,16 +1,18 @@
-"""Packages that ship different versions of a library, as the controller and as a worker load them."""
+"""Packages that ship different versions of a library, as a lab and as a worker load them."""
 
 import json
 import os
+import subprocess
 import sys
 from importlib import metadata
+from pathlib import Path
 
 import pytest
 
-from juneau.base import package_env
+from juneau.base import inherited_sites, package_env
 from juneau.node.workers.daemon.worker_state import version_of
 from juneau.services import LoadError, isolation, load_services
-from juneau.services.load import load_package, packages
+from juneau.services.load import ServiceReference, load_package, own_services, packages
 
 SERVICE = """
 import os
@@ -48,9 +50,10 @@ def sites(tmp_path, monkeypatch):
             install_client(tmp_path / name, version)
     install_client(tmp_path / "all", "1.1")
     monkeypatch.setattr(isolation, "SITES", tmp_path)
-    monkeypatch.setattr(sys, "path", [*sys.path, *sorted(map(str, tmp_path.iterdir()))])
+    monkeypatch.setattr(sys, "path", sys.path.copy())
     monkeypatch.setenv(package_env.VARIABLE, json.dumps({"Alpha": {"COLOUR": "blue"}}))
     yield tmp_path
+    os.environ.pop(inherited_sites.VARIABLE, None)
     for name in ("its_service", "client", "client.version", "vendor", "vendor.cloud", "vendor.cloud.storage"):
         sys.modules.pop(name, None)
 
@@ -65,13 +68,45 @@ def test_one_process_loads_each_with_its_own_library_and_variables(sites):
     for _ in range(2):
         assert {each.name: each.has for each in load_services() if each.name in expected} == expected
     assert load_package(package("beta"))[0].has == expected["beta"]
-    assert (sys.path, os.environ.get("COLOUR")) == (path, None)
+    assert sys.path[: len(path)] == path
+    assert not {"COLOUR", inherited_sites.VARIABLE} & os.environ.keys()
+
+
+def path_of_a_child(sites):
+    """Return the sites on the path of a new Python that has run the .pth file of juneau's image."""
+    text = (Path(__file__).parents[2] / "deploy/image/services.pth").read_text()
+    code = text.replace("/opt/juneau/services", str(sites)) + "print(*sys.path, sep=':', end='')"
+    path = subprocess.check_output([sys.executable, "-c", code], text=True).split(":")
+    return [Path(each).name for each in path if Path(each).parent == sites]
+
+
+def test_a_daemon_finds_packages_without_putting_them_on_its_path(sites):
+    path = sys.path.copy()
+
+    own_services()
+    assert version_of(package("beta")) == "1.0"
+    assert package("beta").references[0].source == sites / "beta/its_service.py"
+
+    assert sys.path == path
+    assert path_of_a_child(sites) == []
+
+
+@pytest.mark.parametrize("site", ["all", "beta"])
+def test_a_module_of_a_site_can_be_named(sites, site):
+    (sites / site / "named.py").write_text(SERVICE.format(name="named"))
+
+    [found] = packages([ServiceReference("named:Service")], installed=False)
+
+    assert found.references[0].directory == sites / site
+    assert load_package(found)[0].name == "named"
+    del sys.modules["named"]
 
 
 def test_a_worker_keeps_its_own_site_and_those_without_services(sites):
     isolation.keep_only(package("beta").sites)
     assert [each for each in sys.path if each.startswith(str(sites))] == [f"{sites}/beta", f"{sites}/all"]
     assert package("beta").references[0].directory == sites / "beta"
+    assert path_of_a_child(sites) == ["beta", "all"]
 
 
 def test_a_library_that_juneau_has_in_another_version_is_named(sites):
