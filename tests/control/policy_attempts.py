@@ -227,6 +227,7 @@ def _of_controller(used: dict[str, Any], deleted: dict[str, Any]) -> Iterator[At
     networks = "juneau-controller-networks"
     yield Attempt(ADMITTED, "PATCH", f"{OURS}/routetables/table", OWNED)
     yield Attempt("juneau-metadata", "PATCH", f"{OURS}/routetables/table", HELD)
+    yield from _of_package_records("controller")
     yield Attempt(ADMITTED, "POST", f"{OURS}/vpcs", _ours("Vpc", "default", {}))
     yield Attempt(networks, "POST", f"{OURS}/vpcs", _ours("Vpc", "another", {}))
     released, opened = {"metadata": {"finalizers": []}}, {"spec": {"apiServer": True}}
@@ -288,10 +289,18 @@ def _of_node() -> Iterator[Attempt]:
 _SECRET: Final = "/api/v1/namespaces/juneau-system/secrets/juneau-webhook"
 
 
+def _of_package_records(part: str) -> Iterator[Attempt]:
+    path = f"/api/v1/namespaces/juneau-system/configmaps/juneau-{part}-packages"
+    yield Attempt(ADMITTED, "PATCH", path, {"data": {"a": "[]"}})
+    for change in (OWNED, HELD, LABELLED, ANNOTATED, {"immutable": True}):
+        yield Attempt("juneau-metadata", "PATCH", path, change)
+
+
 def _of_webhook(secret: dict[str, Any]) -> Iterator[Attempt]:
     def set_(field: str, value: Any) -> list[dict[str, Any]]:
         return [{"op": "add", "path": f"/webhooks/{field}", "value": value}]
 
+    yield from _of_package_records("webhook")
     either = "juneau-metadata|juneau-webhook"
     yield Attempt(ADMITTED, "PUT", _SECRET, _with(secret, {"data": {"ca.crt": "YQ=="}}))
     for change in (OWNED, HELD, LABELLED, ANNOTATED, {"immutable": True}):

@@ -156,6 +156,14 @@ def test_each_container_that_imports_a_package_gets_its_variables_as_text(tmp_pa
     assert found == {f"juneau-{part}": given for part in parts}
 
 
+def test_describers_get_the_memory_of_workers() -> None:
+    text = template("--set=renderHooks=true,serviceMemoryMiB.a=2048,node.workerMemoryMiB=512").stdout
+    values = re.findall(r'JUNEAU_SERVICE_MEMORY, value: (".*?}")', text)
+
+    # The controller, the webhook and the preflight
+    assert [json.loads(json.loads(each)) for each in values] == [{"*": 512, "a": 2048}] * 3
+
+
 def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> None:
     subprocess.run([ROOT / "scripts/manifests", tmp_path], check=True)
     made = {file.name: file.read_text() for file in tmp_path.iterdir()}

@@ -102,15 +102,17 @@ def image(cluster: Client) -> Path:
 @pytest.fixture(scope="session")
 def earlier_image(
     request: pytest.FixtureRequest, cluster: Client, image: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """All nodes have imported the latest release, as `juneau:earlier`."""
+) -> Path:
+    """The archive of the latest release, which all nodes have imported as `juneau:earlier`."""
     work = tmp_path_factory.mktemp("earlier")
     commit = earlier_release.check_out(work / "source")
     _say(request, f"the earlier release is {commit}")
 
     top = earlier_release.top_layer(work / "source", work / "layer")
     below = images.layers(image, work)[:-1]
-    cluster.load(images.pack("juneau:earlier", top, *below))
+    made = images.pack("juneau:earlier", top, *below)
+    cluster.load(made)
+    return made
 
 
 @pytest.fixture(scope="session")

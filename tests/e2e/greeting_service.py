@@ -105,10 +105,10 @@ def image(work: Path) -> Path:
     return images.pack(IMAGE, work / "greeting")
 
 
-def on_top_of(juneau: Path, work: Path) -> Path:
-    """Return juneau's image with the package, under the same name."""
+def on_top_of(juneau: Path, work: Path, name: str = "") -> Path:
+    """Return juneau's image with the package, by default under the same name."""
     _write(work / "greeting/opt/juneau/services/greeting")
-    return images.pack(images.manifest(juneau)[0], work / "greeting", *images.layers(juneau, work))
+    return images.pack(name or images.manifest(juneau)[0], work / "greeting", *images.layers(juneau, work))
 
 
 def _write(folder: Path) -> None:

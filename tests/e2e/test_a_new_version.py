@@ -43,7 +43,7 @@ _RECORDS: Final = "/var/lib/juneau/cni"
 
 @pytest.fixture
 def earlier(
-    cluster: Client, image: Path, earlier_image: None, untouched: set[str], tmp_path: Path
+    cluster: Client, image: Path, earlier_image: Path, untouched: set[str], tmp_path: Path
 ) -> Iterator[Client]:
     """Install the earlier version. Afterwards, remove juneau without Helm."""
     source = tmp_path / "source"

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.doc_blocks import ROOT
-from tests.e2e import images, node_state
+from tests.e2e import greeting_service, images, node_state
 from tests.e2e.doc_commands import follow
 from tests.e2e.earlier_release import (
     check_out,
@@ -28,7 +28,7 @@ PHASE = Phase.EARLIER_RELEASE
 
 PAGE = "docs/operate/tenants.md"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
-# Neither image has the tests' service packages.
+# Both images contain the tests' service packages, so none is mounted.
 VALUES = {
     "tenancy": {"strict": True},
     "services": {},
@@ -40,14 +40,18 @@ CHECKING = {"tenancy": {"strict": True, "addressCheck": True}}
 
 
 @pytest.fixture
-def earlier(cluster, earlier_image, untouched, tmp_path, was_checking):
+def earlier(cluster, earlier_image, image, untouched, tmp_path, tmp_path_factory, was_checking):
     """Install the earlier release with the two tenants of the manual. Afterwards, remove juneau."""
     source = tmp_path / "source"
     check_out(source)
+    for tag, below in (("earlier-greeting", earlier_image), ("greeting", image)):
+        cluster.load(greeting_service.on_top_of(below, tmp_path_factory.mktemp(tag), f"juneau:{tag}"))
     images.tag_tools(cluster, images.PYTHON)
     subprocess.run([ROOT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
     values = VALUES | CHECKING if was_checking else VALUES
-    follow(cluster, "install", folder=source, image={"repository": "juneau", "tag": "earlier"}, **values)
+    follow(
+        cluster, "install", folder=source, image={"repository": "juneau", "tag": "earlier-greeting"}, **values
+    )
     follow(cluster, "tenants", PAGE)
     follow(cluster, "work", PAGE)
     yield cluster
@@ -144,13 +148,16 @@ def _wait_for_one_release(cluster):
 @pytest.mark.timeout(1500)  # it also builds the earlier image, and purges juneau
 @pytest.mark.parametrize("was_checking", [False, True], ids=["adds the address check", "keeps it"])
 def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one(earlier, was_checking, say):
+    settings = {"spec": {"virtualServices": {"broker": {"enabled": True}}}}
+    earlier.kubectl("patch", "vpc/ada", "--type=merge", f"-p={json.dumps(settings)}")
     old = _start(earlier, "old")
     _expose(earlier)
     before = _tenant_state(earlier)
     assert before["Pod", "old"]["content"]["affinity"].keys() == {"nodeAffinity"}
 
     with _admitting_all_pods(earlier, say):
-        follow(earlier, "upgrade", node={"startupTaint": TAINT}, **(VALUES | CHECKING))
+        current = {"repository": "juneau", "tag": "greeting"}
+        follow(earlier, "upgrade", image=current, node={"startupTaint": TAINT}, **(VALUES | CHECKING))
         _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
@@ -166,6 +173,7 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
         earlier.kubectl("apply", "-f=-", text=json.dumps(manifest))
     before = _tenant_state(earlier)
     assert before["Pod", "new"]["content"]["initContainers"][0]["name"] == "juneau-address-check"
+    assert "BROKER_URL" in str(before["Pod", "new"]["content"]["containers"])
     of_old = [each["name"] for each in before["Pod", "old"]["content"].get("initContainers", [])]
     assert of_old == (["juneau-address-check"] if was_checking else [])
 

@@ -20,23 +20,36 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.OWN_VALUES
 
 _MODULE: Final = """
-import json, os, resource, shutil
+import json, os, resource, shutil, subprocess, sys
 import database_client
 from prometheus_client import Counter
 from juneau.services import VirtualService
 
-URL = os.environ["DATABASE_URL"]  # the controller and the webhook import this too
+URL = os.environ["DATABASE_URL"]  # describers import this too
 assert database_client.VERSION == "{version}"
 CALLS = Counter("calls", "Connections.")
 
+subprocess.run([sys.executable, "-c", "import database_client"], env=dict(), check=True)
+try:
+    open("/var/run/secrets/kubernetes.io/serviceaccount/token").close()
+    TOKEN = "readable"
+except OSError as error:
+    TOKEN = error.strerror
+
 class Service(VirtualService):
     name, tcp_ports = "{name}", (7000,)
+    pod_env = dict(SEEN_BY_{name}="%s, %d MiB" % (TOKEN, resource.getrlimit(resource.RLIMIT_DATA)[0] >> 20))
 
     async def handle_tcp(self, reader, writer):
         CALLS.inc()
         memory, disk = resource.getrlimit(resource.RLIMIT_DATA)[0], shutil.disk_usage("/tmp").total
         writer.write(json.dumps([database_client.VERSION, URL, memory >> 27, round(disk / 2**27)]).encode())
 """
+_RECORDS: Final = (
+    "-n=juneau-system",
+    "configmap/juneau-webhook-packages",
+    "configmap/juneau-controller-packages",
+)
 _VERSIONS: Final = {"alpha": "4.6", "beta": "8.2"}
 _VALUES: Final = {
     "serviceEnv": {"alpha": {"DATABASE_URL": "db://a/$(NODE)"}, "beta": {"DATABASE_URL": 'db://b/"x"'}},
@@ -68,6 +81,7 @@ def packages(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory
     if not greeting_service.is_mounted(vpcs):
         image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
     vpcs.load(images.pack("juneau:packages", work / "layer", *images.layers(image, work)))
+    vpcs.kubectl("patch", *_RECORDS, '-p={"data": {"no-landlock.gone": "from before the upgrade"}}')
     follow(vpcs, "upgrade", image={"repository": "juneau", "tag": "packages"}, **_VALUES)
     return vpcs
 
@@ -82,6 +96,14 @@ def test_each_answers_with_its_own_library_variables_and_limits(packages: Client
     """The limits are in units of 128 MiB."""
     assert _ask(packages, "alpha") == ["4.6", "db://a/$(NODE)", 2, 2]
     assert _ask(packages, "beta") == ["8.2", 'db://b/"x"', 8, 8]
+
+
+def test_the_control_plane_imports_each_without_its_token_and_with_its_limit(packages: Client) -> None:
+    for config_map in json.loads(packages.kubectl("get", *_RECORDS, "-o=json"))["items"]:
+        recorded = " ".join(config_map["data"].values())
+        assert '"SEEN_BY_alpha":"Permission denied, 256 MiB"' in recorded
+        assert '"SEEN_BY_beta":"Permission denied, 1024 MiB"' in recorded
+        assert "from before the upgrade" in recorded  # Helm keeps the data
 
 
 def test_each_has_its_own_series_of_one_metric(packages: Client) -> None:

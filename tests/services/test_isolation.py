@@ -109,6 +109,17 @@ def test_a_worker_keeps_its_own_site_and_those_without_services(sites):
     assert path_of_a_child(sites) == ["beta", "all"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_the_child_of_a_describer_finds_the_sites_without_variables():
+    show = "from juneau.base.inherited_sites import find; print(find(), flush=True)"
+    code = f"{show}; import subprocess, sys; subprocess.run([sys.executable, '-c', {show!r}], env={{}})"
+    command = [sys.executable, "-c", code, f"{inherited_sites.ARGUMENT}/own:/shared"]
+
+    printed = subprocess.check_output(command, text=True, start_new_session=True)
+
+    assert printed.splitlines() == ["[]", "['/own', '/shared']"]  # the describer is not confined at its start
+
+
 def test_a_library_that_juneau_has_in_another_version_is_named(sites):
     ours = metadata.version("pydantic")
     install(sites / "alpha", "pydantic", "1.10", {})

@@ -22,6 +22,7 @@ from juneau.cli.kubectl import (
     egress_holders,
     encryption_warning,
     node_comparison,
+    package_confinement,
     pod_checks,
     preflight_events,
     system_pod_checks,
@@ -202,6 +203,7 @@ def audit(
     notes = (("note", text) for text in open_vpcs(cluster.objects))
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
     facts += cni_facts
+    facts += package_confinement.warnings(cluster)
     facts += preflight_events.warnings(cluster)
     facts += api_server_backends.notes(cluster, cluster.objects.all(Service))
     report([*facts, *objects.almost_full(cluster), *encryption_warning.warnings(cluster)], found, output)

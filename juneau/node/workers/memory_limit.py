@@ -14,6 +14,8 @@ import threading
 from functools import wraps
 from typing import Final
 
+from juneau.base import package_env
+
 TUNABLE: Final = "glibc.pthread.stack_cache_size=0"
 """The setting for GLIBC_TUNABLES without which the stacks of ended threads stay mapped, and count as used."""
 POOL_SIZES: Final = {
@@ -29,6 +31,17 @@ _USED_STACK: Final = 256 << 10
 """The bytes of each thread's stack that count towards the limit."""
 _DEFAULT_STACK: Final = 8 << 20
 _POLL_S: Final = 1.0
+
+
+def variables(package: str) -> dict[str, str]:
+    """Return the environment variables that a process of `package` needs from its start."""
+    found = {"GLIBC_TUNABLES": ":".join(filter(None, (os.environ.get("GLIBC_TUNABLES"), TUNABLE)))}
+
+    # The process sets its package's variables itself, but that is too late for glibc.
+    of_package = package_env.variables().get(package_env.normalized(package), {})
+    for name, default in POOL_SIZES.items():
+        found[name] = of_package.get(name, os.environ.get(name, default))
+    return found
 
 
 class MemoryLimit:

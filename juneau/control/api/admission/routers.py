@@ -113,9 +113,9 @@ def _named_addresses(owner: Vpc | Subnet, installation: Installation) -> Iterato
         if not given or service.settings is None:
             continue
         try:
-            settings = read(service.settings, given)
+            servers = read(service.settings, given).named_servers()
         except InvalidSettings:  # another rule reports that
             continue
-        for field, host, _ in settings.named_servers():
+        for field, host, _ in servers:
             with suppress(ValueError):  # a name, which the node resolves
                 yield f"spec.virtualServices.{service.name}.{field}", IPv4Address(host)

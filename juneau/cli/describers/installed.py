@@ -1,0 +1,147 @@
+"""Finds the installed services: the built-in ones by import, and all others through their describers.
+
+A version of a package that has loaded once never keeps a replica from starting, because its description is
+recorded. One that has never loaded stops its rollout. Leaving it out is no option: every Subnet would lose
+the addresses of its services.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Final
+
+from juneau.base import package_env
+from juneau.cli.describers.records import Records, fingerprint
+from juneau.cli.describers.supervisor import Describer, ServiceDescription
+from juneau.linux import landlock
+from juneau.model.addressing import InstalledService
+from juneau.node.workers.services.describer import DescriberConfig
+from juneau.services.load import LoadError, ServiceReference, check_name_is_free, own_services, packages
+from juneau.services.members import claim_of
+
+log = logging.getLogger(__name__)
+
+MEMORY_VARIABLE: Final = "JUNEAU_SERVICE_MEMORY"
+"""Has the MiB of each package's worker as JSON, with "*" for all other packages. It is no flag, because the
+chart also runs older images, which would refuse one.
+"""
+_DEFAULT_MIB: Final = 1024
+_RECORDED_IMPORT_S: Final = 10.0
+"""How long a start waits for a package whose description is recorded."""
+
+
+@asynccontextmanager
+async def installed_services(
+    references: Sequence[str],
+    link_local: Mapping[str, IPv4Address],
+    records: Records | None = None,
+    readable: Sequence[Path] = (),
+) -> AsyncIterator[list[InstalledService]]:
+    """Yield the installed services, and those that `references` name. Their settings can be checked during
+    this block. Raises LoadError.
+    """
+    built_in = [claim_of(service, link_local) for service in own_services()]
+    describers = _describers(references, link_local, readable)
+    if not describers:
+        yield built_in
+        return
+    if cause := landlock.why_missing():
+        log.warning("packages can read this process's credentials, because Landlock is missing: %s", cause)
+
+    tasks = [asyncio.create_task(each.run()) for each in describers.values()]
+    try:
+        if records:
+            await records.read()
+        deadline = asyncio.get_running_loop().time() + _RECORDED_IMPORT_S
+        in_use = {}
+        for key, describer in describers.items():
+            recorded = records.description(key) if records else []
+            in_use[key] = await _description(describer, recorded, deadline)
+        services = _in_order(built_in, describers, in_use)
+
+        # Only now, so that a rollout that has stopped leaves the records of the working replicas.
+        if records:
+            await records.write(in_use)
+            tasks.append(asyncio.create_task(_record_late_imports(records, describers, in_use)))
+        yield services
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+def _describers(
+    references: Sequence[str], link_local: Mapping[str, IPv4Address], readable: Sequence[Path]
+) -> dict[str, Describer]:
+    """Return a describer for each third-party package, by its fingerprint."""
+    found = {}
+    for package in packages(list(map(ServiceReference, references))):
+        try:
+            config = DescriberConfig(package, dict(link_local), _memory_bytes(package.name), tuple(readable))
+            found[fingerprint(config)] = Describer(config)
+        except (OSError, ValueError) as error:
+            raise LoadError(f"package {package.name}: {error}") from None
+    return found
+
+
+def _memory_bytes(package: str) -> int:
+    try:
+        given = json.loads(os.environ.get(MEMORY_VARIABLE) or "{}")
+        mib = {package_env.normalized(name): int(size) for name, size in given.items()}
+    except (ValueError, TypeError, AttributeError):
+        raise ValueError(f'{MEMORY_VARIABLE}: not of the form {{"PACKAGE": MIB}}') from None
+    return mib.get(package_env.normalized(package), mib.get("*", _DEFAULT_MIB)) << 20
+
+
+async def _description(
+    describer: Describer, recorded: list[ServiceDescription], deadline: float
+) -> list[ServiceDescription]:
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(deadline if recorded else None):
+            await describer.has_tried.wait()
+    if describer.has_loaded.is_set():
+        return describer.description
+    if not recorded:
+        raise LoadError(f"package {describer.name}: {describer.verdicts.outage}")
+    log.warning("package %s has not loaded yet, so its recorded description is used", describer.name)
+    return recorded
+
+
+def _in_order(
+    built_in: list[InstalledService],
+    describers: Mapping[str, Describer],
+    descriptions: Mapping[str, list[ServiceDescription]],
+) -> list[InstalledService]:
+    """Return the installed services by name, and then those of --service. With another order, an upgrade
+    would write the status of every Subnet.
+    """
+    installed = {service.name: service for service in built_in}
+    named = []
+    for key, describer in describers.items():
+        for reference, service in zip(describer.config.package.references, descriptions[key], strict=False):
+            if reference.entry_point:
+                installed[service.name] = describer.installed(service)
+            else:
+                check_name_is_free(reference.name, service.name)
+                named.append(describer.installed(service))
+    return [installed[name] for name in sorted(installed)] + named
+
+
+async def _record_late_imports(
+    records: Records, describers: Mapping[str, Describer], in_use: Mapping[str, list[ServiceDescription]]
+) -> None:
+    """Record the descriptions that come after the start. An import may depend on more than its fingerprint,
+    and one that is always late would otherwise keep its first description for ever.
+    """
+    for key, describer in describers.items():
+        await describer.has_loaded.wait()
+        if describer.description != in_use[key]:
+            log.warning("package %s differs from its recorded description (restart this Pod)", describer.name)
+    await records.write({key: describer.description for key, describer in describers.items()})
