@@ -60,6 +60,7 @@ def top_layer(source: Path, layer: Path) -> Path:
     run(["make", "-s", "-C", "cni"])
     for program, folder in (("cni/juneau-cni", "usr/lib/juneau"), ("deploy/image/juneau", "usr/local/bin")):
         run(["install", "-D", "-t", layer / folder, program])
+    run(["install", "-m644", "deploy/image/services.pth", site])
     return layer
 
 
