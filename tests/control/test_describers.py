@@ -110,6 +110,19 @@ async def test_without_packages_there_is_no_process_and_no_request(monkeypatch):
     assert config_map.methods == []
 
 
+def test_in_a_pod_an_import_may_read_data_anywhere_but_beside_the_token(tmp_path, monkeypatch):
+    for directory in "run/secrets", "srv", "var":
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "var/run").symlink_to("../run")
+    (tmp_path / "secrets").symlink_to("run/secrets")
+
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    assert installed.readable_in_pod(None, tmp_path) == [tmp_path / "srv", tmp_path / "var"]
+    assert installed.readable_in_pod(Path("kubeconfig"), tmp_path) == []
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST")
+    assert installed.readable_in_pod(None, tmp_path) == []
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(bool(landlock.why_missing()), reason="needs Landlock")
 async def test_an_import_reads_neither_other_files_nor_its_parent(shop):

@@ -77,6 +77,19 @@ async def installed_services(
         await asyncio.wait(tasks)
 
 
+def readable_in_pod(kubeconfig: Path | None, root: Path = Path("/")) -> list[Path]:
+    """Return the directories that describers may read because we run in a Pod: all but that of its token.
+
+    An import may read data that the operator has put anywhere into the image, or has mounted.
+    """
+    if kubeconfig or "KUBERNETES_SERVICE_HOST" not in os.environ:
+        return []  # a kubeconfig and the files that it names may be anywhere
+
+    token = (root / "var/run/secrets/kubernetes.io/serviceaccount/token").resolve()
+    directories = (each for each in root.iterdir() if each.is_dir() and not each.is_symlink())
+    return sorted(each for each in directories if each not in token.parents)
+
+
 def _describers(
     references: Sequence[str], link_local: Mapping[str, IPv4Address], readable: Sequence[Path]
 ) -> dict[str, Describer]:
