@@ -3,7 +3,9 @@
 `python3 -m juneau.node.tunnel_check OTHER_NODES_ADDRESS TOKEN` runs on both. It prints a number after
 each step, and waits for an empty line before the next one. So neither sends before the other listens.
 
-The packets are not IP, so they reach no Pod: the other node drops them, and counts them as `bpf.not_ip`.
+The packets take the way of Pods' packets: through WireGuard if BPF encrypts to the other node.
+
+They are not IP, so they reach no Pod: the other node drops them, and counts them as `bpf.not_ip`.
 """
 
 from __future__ import annotations
@@ -15,9 +17,16 @@ import sys
 from array import array
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Final
 
-from juneau.node import VXLAN_INTERFACE
+from juneau.node import CONTROL, VXLAN_INTERFACE
+from juneau.node.linux import wireguard
+from juneau.node.linux.netns import run_inside
+from juneau.packetplane import PlaneSettings
+from juneau.packetplane.maps import encrypted_peers
 from juneau.packetplane.vxlan import port_and_mtu
 
 _VXLAN: Final = bytes.fromhex("08000000 00000000")
@@ -34,23 +43,36 @@ _WAIT_S: Final = 1.0
 _LIFE_S: Final = 60
 
 
-def steps(other: str, token: bytes) -> Iterator[object]:
+def steps(other: str, token: bytes, pin_path: str, control: Path) -> Iterator[object]:
     """Run the test against the node with the address `other`, and yield the result of each step.
 
     The results are the overlay's UDP port, our source address as an integer, the largest payload sent in
-    bytes, and the largest received or 0. `token` marks the packets of this test.
+    bytes, and the largest received or 0. `token` marks the packets of this test. `pin_path` and `control` are
+    those of the node's daemon.
     """
     port, mtu = port_and_mtu(VXLAN_INTERFACE)
+    assert port is not None
+    if encrypted_peers.is_encrypted(pin_path, IPv4Address(other)):
+        tunnel = wireguard.Tunnel(PlaneSettings(tunnel_port=port), control)
+        netns = tunnel.netns
+        interface = wireguard.INNER_INTERFACE
+        vxlan_port = wireguard.INNER_PORT
+        port = tunnel.port
+    else:
+        netns = None
+        interface = VXLAN_INTERFACE
+        vxlan_port = port
+
     with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as listener:
         _ignore_traffic(listener)
-        listener.bind((VXLAN_INTERFACE, _ETH_P_ALL))
+        listener.bind((interface, _ETH_P_ALL))
         yield port
-        yield _source_for(other)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
+        yield run_inside(netns, partial(_source_for, other))
+        with run_inside(netns, partial(socket.socket, socket.AF_INET, socket.SOCK_DGRAM)) as sender:
             sender.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, 0)  # allow fragments, as the overlay does
             for size in (_SMALL, mtu) * _COPIES:
                 with suppress(OSError):  # this node's firewall or routes; the other node reports the loss
-                    sender.sendto(_VXLAN + _ETHERNET + token.ljust(size), (other, port))
+                    sender.sendto(_VXLAN + _ETHERNET + token.ljust(size), (other, vxlan_port))
         yield mtu
         listener.settimeout(_WAIT_S)
         largest = 0
@@ -85,6 +107,6 @@ def _ignore_traffic(listener: socket.socket) -> None:
 
 def main() -> None:
     signal.alarm(_LIFE_S)  # also if the connection to kubectl breaks
-    for result in steps(sys.argv[1], sys.argv[2].encode()):
+    for result in steps(sys.argv[1], sys.argv[2].encode(), PlaneSettings().pin_path, CONTROL):
         print(result, flush=True)
         sys.stdin.readline()

@@ -20,6 +20,11 @@ def filter_name(settings: PlaneSettings) -> str:
     return f"{settings.tap_name}:node_ingress"
 
 
+def link_options(port: int) -> dict[str, Any]:
+    """Return pyroute2's arguments for a VXLAN interface whose packets BPF addresses."""
+    return {"kind": "vxlan", "vxlan_collect_metadata": 1, "vxlan_port": port, "vxlan_learning": 0}
+
+
 def open_interface(settings: PlaneSettings, program_fd: int) -> int:
     """Make the VXLAN interface, or take over an existing one, and attach the BPF program `program_fd` to its
     ingress.
@@ -46,8 +51,7 @@ def _open(settings: PlaneSettings, program_fd: int) -> int:
         if found and _port(ipr.link("get", index=found[0])[0]) != settings.tunnel_port:
             ipr.link("del", index=found.pop())
         if not found:
-            own = {"vxlan_collect_metadata": 1, "vxlan_port": settings.tunnel_port, "vxlan_learning": 0}
-            ipr.link("add", ifname=name, kind="vxlan", **own)
+            ipr.link("add", ifname=name, **link_options(settings.tunnel_port))
             found = ipr.link_lookup(ifname=name)
         ipr.link("set", index=found[0], mtu=settings.mtu, state="up")
     tc_filters.attach_program(settings, tc_filters.Hook(found[0], program_fd, filter_name(settings)))

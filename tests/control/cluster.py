@@ -33,6 +33,7 @@ _WRITES = (
     "apply_status",
     "annotate",
     "label",
+    "remove_annotation",
     "remove_label",
     "set_endpoints",
     "delete",

@@ -20,6 +20,7 @@ from juneau.cli.kubectl import (
     describe_as_tenant,
     dns_query,
     egress_holders,
+    encryption_checks,
     encryption_warning,
     node_comparison,
     package_confinement,
@@ -199,6 +200,9 @@ def audit(
         holders = egress_holders.find(cluster, egress_holders.addresses_of(cluster.all(NATGateway)))
         compared += holders.facts
         found += holders.findings
+    encryption = encryption_checks.check(cluster, [] if no_nodes else _chosen(cluster, nodes))
+    compared += encryption.facts
+    found += encryption.findings
     counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
     notes = (("note", text) for text in open_vpcs(cluster.objects))
     facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
@@ -206,7 +210,9 @@ def audit(
     facts += package_confinement.warnings(cluster)
     facts += preflight_events.warnings(cluster)
     facts += api_server_backends.notes(cluster, cluster.objects.all(Service))
-    report([*facts, *objects.almost_full(cluster), *encryption_warning.warnings(cluster)], found, output)
+    facts += objects.almost_full(cluster)
+    facts += encryption_warning.warnings(cluster, encryption.required_on)
+    report(facts, found, output)
 
 
 @app.command()

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from juneau.cli.kubectl.cluster_client import Cluster, ClusterError, Forbidden, for_each
-from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
+from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding, listed_nodes
 from juneau.control.api.resources import NATGateway, Node, Resource, Vpc
 from juneau.model.egress_addresses import is_supported_interface
 
@@ -51,7 +51,7 @@ def find(cluster: Cluster, addresses: Sequence[str]) -> Holders:
     for address in addresses:
         holders = [node for node in interfaces if address in interfaces[node]]
         result.nodes.extend(holders)
-        result.facts.append((_LABEL, f"{address}, held by {_listed(holders)}"))
+        result.facts.append((_LABEL, f"{address}, held by {listed_nodes(holders)}"))
         result.findings.extend(_wrong_count(address, holders, has_all_answers=not errors))
         for holder in holders:
             result.findings.extend(_wrong_interface(address, nodes[holder], interfaces[holder]))
@@ -70,22 +70,13 @@ def _interfaces_by_address(cluster: Cluster, node: str) -> dict[str, str]:
         raise
 
 
-def _listed(nodes: Sequence[str]) -> str:
-    if not nodes:
-        return "no node"
-    if len(nodes) == 1:
-        return f"node {nodes[0]}"
-    more = ", …" if len(nodes) > _NAMED_NODES else ""
-    return f"{len(nodes)} nodes ({', '.join(nodes[:_NAMED_NODES])}{more})"
-
-
 def _wrong_count(address: str, holders: Sequence[str], *, has_all_answers: bool) -> Iterator[Finding]:
     if not holders:
         nobody = "no node with juneau" if has_all_answers else "no node that has answered"
         cause = f"{nobody} holds the egress address {address}, without which its NATGateways drop all packets"
         yield Finding(cause, "add it to the interface of a node's InternalIP, or check keepalived")
     elif len(holders) > 1:
-        cause = f"{_listed(holders)} hold the egress address {address}, so some connections fail"
+        cause = f"{listed_nodes(holders)} hold the egress address {address}, so some connections fail"
         yield Finding(
             cause, "remove it from all but one; with keepalived, check that VRRP passes between them"
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
@@ -14,10 +14,11 @@ _NAMED: Final = 5
 """The most nodes that one warning names."""
 
 
-def warnings(cluster: Cluster) -> Iterator[Fact]:
+def warnings(cluster: Cluster, required_on: Collection[str] = ()) -> Iterator[Fact]:
     """Yield a warning for the nodes whose daemons report in an Event that the overlay is not encrypted.
 
     This does not count as a problem, because the network between the nodes may itself be encrypted.
+    The nodes in `required_on` encrypt by now, although their Events have not expired.
     """
     selector = f"--field-selector=reason={VXLAN_NOT_ENCRYPTED},involvedObject.kind=Node"
     try:
@@ -27,7 +28,7 @@ def warnings(cluster: Cluster) -> Iterator[Fact]:
         return
     nodes: dict[str, set[str]] = {}
     for event in events:
-        if event.get("reason") == VXLAN_NOT_ENCRYPTED:
+        if event.get("reason") == VXLAN_NOT_ENCRYPTED and event["involvedObject"]["name"] not in required_on:
             nodes.setdefault(event["message"], set()).add(event["involvedObject"]["name"])
     for message, names in sorted(nodes.items()):
         more = f" and {len(names) - _NAMED} more nodes" if len(names) > _NAMED else ""

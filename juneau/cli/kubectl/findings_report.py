@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 import typer
@@ -14,6 +14,7 @@ Fact: TypeAlias = tuple[str, str]
 """One line of a report, as a label and a text. Several facts may have the same label."""
 UNSEEN: Final = "not checked"
 """The label of a report line about checks that were skipped, because the user may not read their objects."""
+_NAMED_NODES: Final = 3
 
 
 class Finding(NamedTuple):
@@ -28,6 +29,15 @@ class Finding(NamedTuple):
 
     def to_json(self) -> dict[str, str]:
         return {"cause": self.cause, "advice": self.advice}
+
+
+def listed_nodes(nodes: Sequence[str]) -> str:
+    if not nodes:
+        return "no node"
+    if len(nodes) == 1:
+        return f"node {nodes[0]}"
+    more = ", …" if len(nodes) > _NAMED_NODES else ""
+    return f"{len(nodes)} nodes ({', '.join(nodes[:_NAMED_NODES])}{more})"
 
 
 def report(facts: Iterable[Fact], findings: Iterable[Finding], output: Format) -> None:

@@ -24,7 +24,10 @@ def check(cluster: Cluster, one: str, other: str) -> Iterator[Finding]:
         received = _step(processes)
     if ports[one] != ports[other]:
         cause = f"the overlay has UDP port {ports[one]} on node {one}, but {ports[other]} on node {other}"
-        yield Finding(cause, f"kubectl rollout status -n {SYSTEM} daemonset/{DAEMON}: all need the same port")
+        advice = f"kubectl rollout status -n {SYSTEM} daemonset/{DAEMON}: all need the same port"
+        if abs(ports[one] - ports[other]) == 1:
+            advice += "; the higher one may be WireGuard's: kubectl juneau audit shows which nodes encrypt"
+        yield Finding(cause, advice)
         return
     for source, target in ((one, other), (other, one)):
         way = f"do not pass the overlay from node {source} to node {target}"

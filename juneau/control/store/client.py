@@ -148,6 +148,9 @@ class ApiStore:
     async def annotate(self, resource: R) -> R:
         return await self._merge(resource, "annotations")
 
+    async def remove_annotation(self, resource: R, key: str) -> R:
+        return await self._merge(resource, metadata=_identity(resource) | {"annotations": {key: None}})
+
     async def label(self, resource: R) -> R:
         return await self._merge(resource, "labels")
 

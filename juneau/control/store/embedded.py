@@ -206,6 +206,11 @@ class EmbeddedStore:
             _with(old, {"annotations": old.metadata.annotations | resource.metadata.annotations})
         )
 
+    async def remove_annotation(self, resource: R, key: str) -> R:
+        old = self._current(resource)
+        annotations = {name: value for name, value in old.metadata.annotations.items() if name != key}
+        return await self.update(_with(old, {"annotations": annotations}))
+
     async def label(self, resource: R) -> R:
         old = self._current(resource)
         return await self.update(_with(old, {"labels": old.metadata.labels | resource.metadata.labels}))

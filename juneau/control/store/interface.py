@@ -158,6 +158,9 @@ class Store(Protocol):
         this fails if the object is gone or has changed since it was read.
         """
 
+    async def remove_annotation(self, resource: R, key: str) -> R:
+        """Remove one annotation, as `remove_label` removes a label."""
+
     async def label(self, resource: R) -> R:
         """Merge the labels of `resource` into the stored object, and change nothing else. Like `update`, this
         fails if the object is gone or has changed since it was read.

@@ -40,6 +40,7 @@ class Check(StrEnum):
     NODE_PORTS = "node ports"
     EGRESS_ADDRESSES = "egress addresses"
     ROUTED_CIDRS = "routed cidrs"
+    ENCRYPTION = "encryption"
 
 
 class KeptRules(NamedTuple):

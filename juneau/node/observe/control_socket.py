@@ -59,6 +59,8 @@ class ControlSocket:
         self._applied = applied
         self._captures = Captures(node)
         self.health = Health(node)
+        self.encryption: Callable[[], dict[str, Any]] = lambda: {"mode": "disabled", "withoutHandshake": []}
+        """Returns the response to `/v1/encryption`. Set it before `start`."""
         self._scraping = asyncio.Lock()
         """The lock that serialises scrapes. They are unauthenticated, and must not starve the Pods' packets.
         """
@@ -118,6 +120,7 @@ class ControlSocket:
             "progress": self._progress,
             "applied": self._applied,
             "addresses": lambda: _interfaces_by_address(self._node),
+            "encryption": self.encryption,
             "drops": self.drops,
             "bandwidth": lambda: self._node.feature(BandwidthLimits).usage(),
             "denials": lambda: denials.rows(self._node),

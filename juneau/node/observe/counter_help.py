@@ -42,6 +42,7 @@ def _table(*, failures: str, events: str, traffic: str = "") -> Mapping[str, Cou
 
 PLANE: Final = _table(
     failures="""
+bpf.not_encrypted      drop: a clear packet of the VXLAN overlay, although this node requires encryption
 bpf.unknown_node       drop: through the VXLAN overlay, but not from a node of the cluster
 bpf.unknown_nic        drop: the interface belongs to no known Pod
 bpf.unknown_subnet     drop: the Subnet is not in the BPF maps (yet)

@@ -258,6 +258,20 @@ def _nft() -> Check:
     return Check("nftables", True, "works")
 
 
+def _wireguard() -> Check:
+    if os.geteuid() != 0:
+        return Check("WireGuard", False, "not tested", "run as root", needed=False)
+    from juneau.node.linux import wireguard
+    from juneau.packetplane import PlaneError
+
+    try:
+        wireguard.check_kernel()
+    except PlaneError as error:
+        remedy = "use a kernel with CONFIG_WIREGUARD (only the chart's node.encryption needs it)"
+        return Check("WireGuard", False, str(error).partition(" (")[0], remedy, needed=False)
+    return Check("WireGuard", True, "the kernel has it", needed=False)
+
+
 def _seccomp() -> Check:
     from juneau.linux import seccomp
 
@@ -283,6 +297,7 @@ _CHECKS: Final[tuple[Callable[[], Check], ...]] = (
     _headers,
     _programs,
     _nft,
+    _wireguard,
     _seccomp,
     _uvloop,
     _tools,

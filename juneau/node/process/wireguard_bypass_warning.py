@@ -28,7 +28,7 @@ def check(events: NodeEvents, node: str) -> None:
         message = (
             f"{plugin} encrypts the traffic of ordinary Pods with WireGuard ({interface}), but that of Pods"
             " in Subnets crosses the network unencrypted, unless traffic between the nodes' addresses is"
-            " encrypted too (see docs/reference/cluster.md#encryption)"
+            " encrypted too (set node.encryption: see docs/operate/encryption.md)"
         )
         events.warn(Key("Node", node), VXLAN_NOT_ENCRYPTED, message)
 

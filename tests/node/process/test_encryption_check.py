@@ -43,6 +43,7 @@ def test_each_plugin_is_named_once_with_its_nodes(interface, plugin):
         namespaces.remove(name)
     found = [(label, text.partition(" encrypts")[0]) for label, text in encryption_warning.warnings(cluster)]
     assert found == ([("warning", f"on a, b, c, d, e and 2 more nodes, {plugin}")] if plugin else [])
+    assert list(encryption_warning.warnings(cluster, required_on=list("abcdefg"))) == []
 
 
 def test_a_user_who_may_not_read_events_is_told_so():
