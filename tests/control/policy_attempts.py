@@ -104,6 +104,8 @@ def _pod(name: str, subnet: str = "", container: Any = None, **spec: Any) -> dic
 
 _ABSENT: Final = {"metadata": {"labels": {f"{J}absent": "true"}}}
 _PROVEN: Final = {"metadata": {"annotations": {f"{J}proof": "uid/boot"}}}
+_KEYED: Final = {"metadata": {"annotations": {f"{J}wireguard": "key 0"}}}
+_KEYLESS: Final = {"metadata": {"annotations": {f"{J}wireguard": None}}}
 _OWN_PODS: Final = "/api/v1/namespaces/juneau-system/pods"
 _SLICES: Final = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 _EVENTS: Final = "/apis/events.k8s.io/v1/namespaces/default/events"
@@ -123,6 +125,7 @@ async def check_roles(plane: ControlPlane) -> None:
     entry = GONE | {"apiVersion": "unknown.example/v1", "kind": "VpcEndpoint"}  # so it is not collected
     stored = (
         ("/api/v1/nodes", {"metadata": {"name": "own"}}),
+        ("/api/v1/nodes", {"metadata": {"name": "peer"}}),
         (_OWN_PODS, daemon),
         (_OWN_PODS, _pod("another", serviceAccountName="juneau-node", nodeName="other")),
         (
@@ -154,9 +157,14 @@ async def check_roles(plane: ControlPlane) -> None:
         vpcs = [await admin.request("GET", f"{OURS}/vpcs/{name}") for name in ("used", "deleted")]
         secret = await admin.request("GET", _SECRET)
         bound = "--bound-object-kind=Pod", "--bound-object-name=daemon"
+        of_daemon = plane.service_account("juneau-node", *bound)
+        async with ClusterConnection(of_daemon) as connection:
+            await connection.request("PATCH", "/api/v1/nodes/own", _KEYED, content_type=MERGE)
+
         for kubeconfig, attempts in (
+            (plane.admin, _of_others_on_keys()),
             (plane.service_account("juneau-controller"), _of_controller(*vpcs)),
-            (plane.service_account("juneau-node", *bound), _of_node()),
+            (of_daemon, _of_node()),
             (plane.service_account("juneau-webhook"), _of_webhook(secret)),
         ):
             async with ClusterConnection(kubeconfig) as connection:
@@ -253,6 +261,15 @@ def _of_controller(used: dict[str, Any], deleted: dict[str, Any]) -> Iterator[At
     yield Attempt("juneau-controller-ingress", "DELETE", f"{_SLICES}/of-a-user", dry)
 
 
+def _of_others_on_keys() -> Iterator[Attempt]:
+    other_key = {"metadata": {"annotations": {f"{J}wireguard": "other 0"}}}
+    for path in ("own", "own/status", "peer"):
+        yield Attempt("juneau-node-key", "PATCH", f"/api/v1/nodes/{path}", other_key)
+    yield Attempt("juneau-node-key", "POST", "/api/v1/nodes", _with({"metadata": {"name": "new"}}, _KEYED))
+    for change in (LABELLED, _KEYLESS):
+        yield Attempt(ADMITTED, "PATCH", "/api/v1/nodes/own", change)
+
+
 def _of_node() -> Iterator[Attempt]:
     def condition(type_: str) -> list[dict[str, Any]]:
         return [{"op": "add", "path": "/status/conditions", "value": [{"type": type_, "status": "True"}]}]
@@ -268,6 +285,8 @@ def _of_node() -> Iterator[Attempt]:
     yield from (Attempt("juneau-node-taint", "PATCH", path, change) for change in (LABELLED, ANNOTATED))
     yield Attempt(ADMITTED, "PATCH", path, _PROVEN)
     yield Attempt("juneau-node-taint", "PATCH", path, _ABSENT)
+    yield Attempt(ADMITTED, "PATCH", path, _KEYLESS)
+    yield Attempt("juneau-node-taint", "PATCH", "/api/v1/nodes/peer", _KEYED)
     added_taint = {
         "op": "add",
         "path": "/spec/taints/-",
