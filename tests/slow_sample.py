@@ -91,6 +91,7 @@ PROMISES_OF_SECURITY = {
     "services/proxy/test_proxy_policy.py",
     # Pods: hostile packets and quotas
     "lab/test_conntrack_quota.py",
+    "lab/test_encryption_required.py",
     "lab/test_hostile_pod.py",
     "lab/test_noisy_neighbour.py",
     "netstack/tcp/test_bounded_work.py",

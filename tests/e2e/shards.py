@@ -25,6 +25,7 @@ HITLESS_ROLLOUTS = (
     "test_a_new_version.py",
     "test_a_new_version_with_tenants.py",
     "test_application_releases.py",
+    "test_encryption.py",
     "test_restarts.py",
     "test_rollouts.py",
 )

@@ -1,4 +1,7 @@
-"""The verifiers of Debian's kernels accept the programs, within our budgets: `make check-kernels`."""
+"""The verifiers of Debian's kernels accept the programs, within our budgets: `make check-kernels`.
+
+These kernels also have WireGuard, which that of this machine may lack.
+"""
 
 import json
 import subprocess
@@ -42,6 +45,11 @@ def test_the_programs_load_within_their_budgets(series, tmp_path):
         print(f"  {load}: {result}")
     assert [f"{load}: {problem}" for load, result in results.items() for problem in result.problems()] == []
     assert all(result.instructions for result in results.values())
+
+
+def test_the_encrypted_overlay_works_on_the_kernels_wireguard():
+    command = ["e2e/kernels/run", sys.executable, "-m", "tests.node.linux.kernel_wireguard"]
+    assert subprocess.call(command, cwd=Path(__file__).parents[3]) == 0
 
 
 def test_the_check_rejects_the_program_that_linux_6_18_has_stopped(tmp_path):
