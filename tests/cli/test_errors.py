@@ -36,6 +36,19 @@ def test_commands_use_the_node_daemon_if_no_lab_is_up(
         assert f" from {tmp_path}/node.sock: " in run(*command)[2]
 
 
+@pytest.mark.parametrize(
+    ("flags", "cause"),
+    [
+        ([], "has no effect without --address"),
+        (["--address=192.0.2.1", "--tunnel-port=65535"], "below 65535"),
+    ],
+)
+def test_encryption_that_cannot_work_is_refused(as_root: None, flags: list[str], cause: str):
+    code, _, err = run("node", "--name=one", "--encryption=required", *flags)
+    assert code == 2
+    assert cause in err
+
+
 def test_version():
     code, out, _ = run("--version")
     assert code == 0

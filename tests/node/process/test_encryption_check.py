@@ -10,7 +10,7 @@ from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.lab.network import namespaces
 from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.linux.netns import run_inside
-from juneau.node.process import wireguard_bypass_warning
+from juneau.node.process import doctor, wireguard_bypass_warning
 
 
 class ClusterWithEvents(Cluster):
@@ -44,6 +44,16 @@ def test_each_plugin_is_named_once_with_its_nodes(interface, plugin):
     found = [(label, text.partition(" encrypts")[0]) for label, text in encryption_warning.warnings(cluster)]
     assert found == ([("warning", f"on a, b, c, d, e and 2 more nodes, {plugin}")] if plugin else [])
     assert list(encryption_warning.warnings(cluster, required_on=list("abcdefg"))) == []
+
+
+@pytest.mark.root
+def test_doctor_only_warns_of_a_kernel_without_wireguard():
+    made = subprocess.run(
+        ["unshare", "--net", "ip", "link", "add", "w", "type", "wireguard"], capture_output=True
+    )
+    check = doctor._wireguard()
+    assert check.ok == (made.returncode == 0)
+    assert not check.needed
 
 
 def test_a_user_who_may_not_read_events_is_told_so():
