@@ -23,6 +23,10 @@ from juneau.node.linux import wireguard
 from juneau.packetplane import PlaneError
 
 TUNNEL_MTU: Final = 1500 - wireguard.HEADER_BYTES
+HANDOVER_FLAGS: Final = ("--take-over", "--respawn", "--drain=1")
+"""Without --respawn, all daemons have this process as their supervisor. A new one would take the built-in
+services of the running one for orphans, and kill them when they do not answer it.
+"""
 _TIMEOUT_S: Final = 180
 
 
@@ -94,7 +98,7 @@ class EncryptedNodes(Nodes):
 
     def start_in_mode(self, node: str, mode: str, checkout: Path = ROOT) -> None:
         """Start a daemon, which takes over from a running one. Do not wait for it."""
-        flags = ["--take-over"]
+        flags = list(HANDOVER_FLAGS)
         if mode != "disabled":
             flags.append(f"--encryption={mode}")
             if not os.path.ismount(self.tunnel(node).netns):

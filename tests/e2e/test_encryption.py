@@ -103,7 +103,8 @@ def test_on_a_rollout_and_off_under_traffic(with_traffic, say):
 
         set_mode(cluster, "required")
         with captured(cluster) as found:
-            cluster.kubectl("rollout", "restart", "-n=juneau-system", "daemonset/juneau-node")
+            restart = '{"spec": {"template": {"metadata": {"annotations": {"restarted": "true"}}}}}'
+            cluster.kubectl("patch", "-n=juneau-system", "daemonset/juneau-node", f"--patch={restart}")
             traffic.wait_for_daemons(cluster)
             traced = plugin(cluster, f"trace --from {traffic.NAMESPACE}/red --to 10.80.0.12:8080")
         assert found == {"port 14790"}

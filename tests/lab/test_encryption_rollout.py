@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from bench.model import ROOT
-from bench.peers.encrypted_nodes import kernel_has_wireguard
+from bench.peers.encrypted_nodes import HANDOVER_FLAGS, kernel_has_wireguard
 from bench.peers.nodes import NODES
 from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_KEY
@@ -68,7 +68,7 @@ def check_clear_frames_arrive(overlay):
 
 def check_a_daemon_without_wireguard_leaves_the_node_to_the_old_one(overlay):
     old = overlay.daemons["three"]
-    overlay.start_daemon("three", ROOT, "--take-over", "--encryption=required")
+    overlay.start_daemon("three", ROOT, *HANDOVER_FLAGS, "--encryption=required")
     new = overlay.daemons["three"]
     overlay.daemons["three"] = old
 
