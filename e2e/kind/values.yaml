@@ -1,0 +1,5 @@
+# Chart values of `make kind-up`; those of VALUES override them. Each change of a package replaces all of juneau's Pods,
+# so these give up availability for a shorter rollout.
+controller: {replicas: 1}
+webhook: {replicas: 1}
+node: {maxUnavailable: 100%}
