@@ -1,4 +1,5 @@
 # Two VPCs with the same addresses, and a Pod in each.
+# A lab ignores the Pods' image. `make kind-up` loads it on its nodes; on another cluster, name one with curl.
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Vpc
 metadata:
@@ -19,7 +20,7 @@ metadata:
   annotations:
     juneau.loutres.me/subnet: blue
 spec:
-  containers: [{name: main, image: debian, command: [sleep, infinity]}]
+  containers: [{name: main, image: "localhost/juneau-example:1", command: [sleep, infinity]}]
 ---
 apiVersion: juneau.loutres.me/v1alpha1
 kind: Vpc
@@ -45,4 +46,4 @@ metadata:
   annotations:
     juneau.loutres.me/subnet: green
 spec:
-  containers: [{name: main, image: debian, command: [sleep, infinity]}]
+  containers: [{name: main, image: "localhost/juneau-example:1", command: [sleep, infinity]}]

@@ -40,6 +40,7 @@ def test_targets_of_make_exist():
 
 def test_variables_exist():
     scripts = "".join(path.read_text() for path in (ROOT / "scripts").iterdir() if path.is_file())
+    scripts += (ROOT / "e2e/kind/up").read_text()
     known = {*re.findall(r'"(JUNEAU_[A-Z_]+)"', source()), *re.findall(r"\$\{(JUNEAU_[A-Z_]+)", scripts)}
     assert {(page, name) for page, name in named(r"\bJUNEAU_[A-Z_]+") if name not in known} == set()
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from hypothesis import Phase, settings
 
-from tests.doc_blocks import block
+from tests.doc_blocks import ROOT, block
 
 PAGES = ("services/test.md", "stack/testing.md")
 TEXT = "".join((Path(__file__).parents[2] / "docs" / page).read_text(encoding="utf-8") for page in PAGES)
@@ -45,3 +48,16 @@ def test_the_example_of_a_fuzz_test_finds_defects(correct: str, defect: str):
     text = BLOCKS[1].replace(correct, defect).replace("settings(", "settings(UNSHRUNK, ")
     with pytest.raises(AssertionError):
         run(1, text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "-p pytest_asyncio.plugin --asyncio-mode=auto"])
+def test_the_async_example_passes_with_and_without_pytest_asyncio(tmp_path, monkeypatch, options):
+    shutil.copytree(ROOT / "examples/tally", tmp_path, dirs_exist_ok=True)
+    (tmp_path / "test_async.py").write_text(block("docs/services/test.md", "test_async.py", "py"))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+
+    command = [sys.executable, "-m", "pytest", "test_async.py", *options.split()]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert " 1 passed" in done.stdout
