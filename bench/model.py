@@ -57,6 +57,7 @@ class Settings:
     offload: bool = True
     """False: juneau segments and checksums in Python."""
     kernel_dns_cache: bool = True
+    busy_poll: bool = True
 
     def server(self) -> list[str]:
         """Return the command prefix for a server."""

@@ -82,20 +82,32 @@ def _join(netns: str, address: str, other: str, other_address: str) -> None:
 
 
 @contextmanager
+def upstream_namespace(client: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and the address of a new network namespace, which the namespace `client` can reach."""
+    first = 2 * secrets.randbelow(_LINKS.num_addresses // 2)  # random, so that several benches can run
+    near, far = str(_LINKS[first]), str(_LINKS[first + 1])
+    with namespace("upstream") as netns:
+        _join(client, near, netns, far)
+        yield netns, far
+
+
+@contextmanager
 def upstream(settings: Settings, client: str) -> Iterator[str]:
     """Run the server of the names in `OUTSIDE` in a namespace of its own, and yield its address.
 
     `client`: the namespace that can reach it.
     """
-    first = 2 * secrets.randbelow(_LINKS.num_addresses // 2)  # random, so that several benches can run
-    near, far = str(_LINKS[first]), str(_LINKS[first + 1])
-    options = ["keep-in-foreground", "conf-file=/dev/null", "no-resolv", "no-hosts", "user=root", "pid-file="]
-    options += ["log-facility=-", f"auth-server=ns.example.com,{far}", "auth-zone=example.com"]
-    options += [f"auth-ttl={OUTSIDE_TTL}", *(f"host-record={name},{at}" for name, at in OUTSIDE.items())]
-    options += [NEW_NAMES]
-    dnsmasq = [installed("dnsmasq"), *(f"--{option}" for option in options)]
-    with namespace("upstream") as netns:
-        _join(client, near, netns, far)
+    with upstream_namespace(client) as (netns, far):
+        options = ["keep-in-foreground", "conf-file=/dev/null", "no-resolv", "no-hosts", "user=root"]
+        options += [
+            "pid-file=",
+            "log-facility=-",
+            f"auth-server=ns.example.com,{far}",
+            "auth-zone=example.com",
+        ]
+        options += [f"auth-ttl={OUTSIDE_TTL}", *(f"host-record={name},{at}" for name, at in OUTSIDE.items())]
+        options += [NEW_NAMES]
+        dnsmasq = [installed("dnsmasq"), *(f"--{option}" for option in options)]
         with serving([*settings.client(), *within(netns), *dnsmasq]) as process:
             process.until(lambda: bool(run(*within(netns), "ss", "-Hlun")))
             yield far

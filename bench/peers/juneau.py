@@ -138,6 +138,7 @@ def lab(
     # services may import `bench`
     directories = [*([str(package)] if package else []), str(ROOT), os.environ.get("PYTHONPATH", "")]
     environment = ["env", f"PYTHONPATH={os.pathsep.join(directories).rstrip(os.pathsep)}"]
+    environment += [] if settings.busy_poll else ["JUNEAU_BUSY_POLL_US=0"]
     down = (*environment, *command, "down", "--name", name)
     try:
         run(*environment, *up, timeout=_TIMEOUT_S)

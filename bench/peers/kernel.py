@@ -36,10 +36,10 @@ def _kernel(name: str, loop: str, settings: Settings) -> Iterator[Peer]:
 
 
 def server(
-    netns: str, settings: Settings, loop: str = "uvloop"
+    netns: str, settings: Settings, loop: str = "uvloop", *, module: str = "bench.server"
 ) -> AbstractContextManager[subprocess.Popen[str]]:
-    """Run `bench.server` in a network namespace."""
-    command = [*settings.server(), *within(netns), sys.executable, "-m", "bench.server", loop]
+    """Run a server's module in a network namespace."""
+    command = [*settings.server(), *within(netns), sys.executable, "-m", module, loop]
     return serving(["env", *(f"{k}={v}" for k, v in HEAP.items()), *command])
 
 
