@@ -42,9 +42,10 @@ _WEB: Final = {
     "tls": "plain ASGI with TLS",
     "tls-large": "plain ASGI with TLS, answers of 1 MiB",
 }
+_FRAMEWORKS: Final = ("fastapi", "asgi", "http")
 SUBJECTS: Final = {
     "Web applications with 20 ms between requests, compared with kernel sockets": tuple(
-        Line(f"{workload}-paced", _WEB[workload]) for workload in ("fastapi", "asgi", "http")
+        Line(f"{workload}-paced", _WEB[workload]) for workload in _FRAMEWORKS
     ),
     "Web applications under full load, compared with kernel sockets": (
         Line("fastapi", _WEB["fastapi"]),
@@ -89,7 +90,7 @@ SUBJECTS: Final = {
         Line("dns-beside-flood", "the same, kernel cache off", "", of=NO_KERNEL_CACHE),
     ),
 }
-"""The tables of docs/reference/performance.md, by their headings."""
+"""The tables of bench/tables.md, by their headings."""
 _KERNEL: Final = (UVLOOP, ASYNCIO)
 _NAME_SERVERS: Final = (UNBOUND, DNSMASQ, COREDNS)
 _CHARTED: Final = (
@@ -118,7 +119,8 @@ def documents(results: dict[str, Any]) -> dict[Path, str]:
     )
     sections = [
         ("README.md", "results", machine + _table(short)),
-        ("docs/reference/performance.md", "results", machine + "\n".join(_subjects(results))),
+        ("docs/reference/performance.md", "results", machine + _table(list(_web_costs(results)))),
+        ("bench/tables.md", "results", machine + "\n".join(_subjects(results))),
         *(
             (feature.page, f"results: {name}", results["tables"].get(name, "Not measured.\n"))
             for name, feature in FEATURES.items()
@@ -137,6 +139,21 @@ def _subjects(results: dict[str, Any]) -> Iterator[str]:
         measured = (line for line in lines if line.of in results["samples"].get(line.workload, {}))
         if rows := [_row(results, line) for line in measured]:
             yield f"### {heading}\n\n{_table(rows)}"
+
+
+def _web_costs(results: dict[str, Any]) -> Iterator[dict[str, str]]:
+    """Yield the manual's rows: the compiled stack's CPU time for a request to each framework."""
+    for suffix, load in (("paced", "20 ms between requests"), ("cpu", "full load")):
+        for framework in _FRAMEWORKS:
+            line = Line(f"{framework}-{suffix}", f"{_WEB[framework]}, {load}")
+            if line.workload in results["samples"]:
+                comparison = _compare(results, line, COMPILED)
+                yield {
+                    "µs of server CPU for a request, compiled": line.title,
+                    UVLOOP: number(comparison.theirs),
+                    JUNEAU: number(comparison.ours),
+                    RATIO_TITLE: str(comparison),
+                }
 
 
 def bars(results: dict[str, Any]) -> list[plots.Bar]:
@@ -175,7 +192,7 @@ def _row(results: dict[str, Any], line: Line) -> dict[str, str]:
 
 
 def _headline(results: dict[str, Any], workload: str) -> dict[str, str]:
-    """Return a row of the README, with the same ratios as the reference."""
+    """Return a row of the README, with the same ratios as the detailed tables."""
     title = (_TCP | _WEB)[workload]
     cells = {"": title}
     for peer_title, peer in (("kernel sockets", UVLOOP), ("gVisor", GVISOR)):

@@ -17,7 +17,7 @@ def test_the_documents_show_the_stored_results():
     for path, text in document.documents(stored()).items():
         assert path.read_text() == text, "run: python -m bench.document"
     assert "| upload |" in (ROOT / "README.md").read_text()
-    assert "| upload, Mbit/s |" in (ROOT / "docs/reference/performance.md").read_text()
+    assert "| upload, Mbit/s |" in (ROOT / "bench/tables.md").read_text()
 
 
 def test_the_stored_run_has_a_table_for_each_feature_and_its_page_shows_it():
@@ -51,20 +51,26 @@ def test_filling_an_empty_section_keeps_the_text_up_to_the_next_one(monkeypatch)
 
 def test_a_row_has_no_target_and_a_missing_result_is_no_figure():
     samples = {"down": {JUNEAU: [30, None, 30], COMPILED: [205, 205, 205], GVISOR: [100, 100, 100]}}
-    text = document.documents(stored() | {"samples": samples})[ROOT / "docs/reference/performance.md"]
+    text = document.documents(stored() | {"samples": samples})[ROOT / "bench/tables.md"]
     assert "| download, Mbit/s | 30 | gVisor | 100 | 0.30 (0.30–0.30) | 2.05 (2.05–2.05) |\n" in text
     assert "| download, Mbit/s | 30 | kernel, uvloop | – | – | – |\n" in text
 
 
+def test_the_manual_has_the_cost_of_a_web_request_with_the_compiled_stack():
+    samples = {"http-cpu": {JUNEAU: [200], COMPILED: [150], UVLOOP: [100]}}
+    text = document.documents(stored() | {"samples": samples})[ROOT / "docs/reference/performance.md"]
+    assert "| aiohttp, full load | 100 | 150 | 1.50 (one round) |\n" in text
+
+
 def test_a_result_without_a_peer_has_no_ratio():
     results = stored() | {"samples": {"dns-beside-flood": {JUNEAU: [7.25]}}}
-    assert "| 7.25 |  | – | – | – |\n" in document.documents(results)[ROOT / "docs/reference/performance.md"]
+    assert "| 7.25 |  | – | – | – |\n" in document.documents(results)[ROOT / "bench/tables.md"]
 
 
 def test_churn_is_compared_with_the_same_peer_without_it():
     samples = {"lookups": {JUNEAU: [100], COMPILED: [200]}, "lookups-churn": {JUNEAU: [80], COMPILED: [190]}}
     results = stored() | {"samples": samples, "units": dict.fromkeys(samples, "/s")}
-    text = document.documents(results)[ROOT / "docs/reference/performance.md"]
+    text = document.documents(results)[ROOT / "bench/tables.md"]
     assert "| 80 | juneau, lookups | 100 | 0.80 (one round) | 0.95 (one round) |\n" in text
 
 
@@ -81,17 +87,17 @@ def test_the_readme_has_the_request_rate_of_fastapi_which_gvisor_does_not_run():
     assert "| FastAPI | 0.90 (one round) | 0.70 (one round) | – | – |" in text
 
 
-def test_each_ratio_of_the_readme_is_in_the_reference():
+def test_each_ratio_of_the_readme_is_in_the_detailed_tables():
     texts = document.documents(stored())
     ratio = re.compile(r"[\d.]+ \([\d.]+–[\d.]+\)")
     headlines = set(ratio.findall(texts[ROOT / "README.md"]))
     assert headlines
-    assert headlines <= set(ratio.findall(texts[ROOT / "docs/reference/performance.md"]))
+    assert headlines <= set(ratio.findall(texts[ROOT / "bench/tables.md"]))
 
 
 def test_each_subject_with_a_result_has_its_own_table():
     samples = {"down": {JUNEAU: [30]}}
-    text = document.documents(stored() | {"samples": samples})[ROOT / "docs/reference/performance.md"]
+    text = document.documents(stored() | {"samples": samples})[ROOT / "bench/tables.md"]
     assert re.findall(r"^### (.*)\n\n\|", text, re.MULTILINE) == list(document.SUBJECTS)[2:4]
 
 
