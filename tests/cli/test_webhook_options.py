@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,8 +14,8 @@ from juneau.cli import controller
 def test_operators_choose_the_image_of_the_init_container(
     monkeypatch: pytest.MonkeyPatch, given: str, used: str
 ):
-    run = Mock()
+    run = AsyncMock()
     monkeypatch.setattr("juneau.control.webhooks.server.run", run)
-    monkeypatch.setattr(controller, "_run", Mock())
+    monkeypatch.setattr(controller, "_run", asyncio.run)
     controller.webhook(init_image=given)
     assert run.call_args.args[1].init_image == used
