@@ -11,7 +11,12 @@ FAULT, STOP_AT = os.environ["FAULT"], Path(os.environ["STOP_AT"])
 
 def at_step(record):
     """Stop before the step whose log message has the text of a file. The fault `exception` raises there."""
-    if STOP_AT.exists() and STOP_AT.read_text() in f"{record.name}: {record.getMessage()}":
+    try:
+        step = STOP_AT.read_text()
+    except FileNotFoundError:  # the other daemon may remove it at any time
+        step = ""
+
+    if step and step in f"{record.name}: {record.getMessage()}":
         STOP_AT.unlink()
         if FAULT == "exception":
             raise RuntimeError("a planted defect")
