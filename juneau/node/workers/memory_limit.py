@@ -23,8 +23,7 @@ POOL_SIZES: Final = {
     "RAYON_NUM_THREADS": "4",
     "TOKIO_WORKER_THREADS": "4",
     "POLARS_MAX_THREADS": "4",
-    # glibc allows 8 for each CPU. All but the first count with the largest size they have had, up to 64 MiB.
-    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_ARENA_MAX": "16",  # glibc allows 8 for each CPU, and each counts with the largest size it has had
 }
 """Default variables for libraries that would size a pool by the node's CPUs, whatever the worker's limits."""
 _USED_STACK: Final = 256 << 10
