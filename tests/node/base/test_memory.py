@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import subprocess
 import sys
 import weakref
@@ -21,6 +22,7 @@ from juneau.node.base.python_gc_tuning import (
     ClosedConnections,
     rare_collections,
 )
+from juneau.node.workers.memory_limit import POOL_SIZES
 from juneau.packetplane import tc_filters
 from tests.node.node_fakes import Three, node_of, view_of
 from tests.waiting import until
@@ -191,3 +193,53 @@ asyncio.run(main())
 
 def test_the_buffers_of_a_burst_are_returned_although_no_connection_closed():
     assert float(subprocess.check_output([sys.executable, "-c", TRIMMED])) < 0.1
+
+
+REUSED = """
+import asyncio, resource
+from juneau.node.base import python_gc_tuning
+def count_page_faults(size=1_000_000):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(100):
+        b"x" * size
+    print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+async def main():
+    count_page_faults()
+    python_gc_tuning.TRIM_EVERY_S = 0.001
+    await asyncio.wait([asyncio.create_task(python_gc_tuning.trim_regularly())], timeout=0.05)
+    count_page_faults()
+with python_gc_tuning.rare_collections():
+    asyncio.run(main())
+"""
+
+
+def test_a_large_buffer_is_reused_also_after_the_heap_was_trimmed():
+    at_start, after_trim = map(int, subprocess.check_output([sys.executable, "-c", REUSED]).split())
+    assert at_start < 1_000  # each of the 100 buffers has 245 pages
+    assert after_trim < 1_000
+
+
+THREADS = """
+import threading
+from juneau.node.base.python_gc_tuning import rare_collections
+from juneau.node.workers.memory_limit import MemoryLimit
+def work():
+    try:
+        [bytes(1_000_000) for _ in range(5)]
+    finally:
+        has_worked.release()
+    threading.Event().wait()
+has_worked = threading.Semaphore(0)
+limit = MemoryLimit(1 << 30, most_threads=100)
+with rare_collections():
+    before = limit.used_bytes()
+    for _ in range(100):
+        threading.Thread(target=work, daemon=True).start()
+        has_worked.acquire()
+    print((limit.used_bytes() - before) >> 20)
+"""
+
+
+def test_buffers_that_threads_have_freed_do_not_count_towards_a_workers_limit():
+    used_mib = int(subprocess.check_output([sys.executable, "-c", THREADS], env=os.environ | POOL_SIZES))
+    assert used_mib < 50  # 25 for the stacks; buffers from the heap would add 5 for each of 16 arenas
