@@ -88,6 +88,13 @@ async def test_a_tenant_is_revoked_grown_and_removed(cluster, installed, tmp_pat
     await uninstall(operator, cluster)
 
 
+async def test_helm_waits_for_objects_that_no_controller_has_seen(installed):
+    operator = Operator(installed.plane.admin, 4)
+    async with KubernetesCluster(installed):
+        install = "helm install cyd deploy/tenant -n juneau-tenants --create-namespace --wait --timeout 3s"
+        assert "Subnet//cyd not ready" in await operator.run(install, fails=True)
+
+
 async def revoke_by_label(operator):
     await operator.run("kubectl label namespace ada juneau.loutres.me/subnet=Revoked --overwrite")
     assert "Tenant ada is revoked" in await operator.run(f"{UPGRADE} --set quota.pods=110")

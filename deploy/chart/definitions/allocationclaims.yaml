@@ -186,6 +186,8 @@ spec:
                     type: string
                 type: object
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -271,6 +271,8 @@ spec:
                 maxItems: 100
                 type: array
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -128,6 +128,8 @@ spec:
                 - type
                 x-kubernetes-list-type: map
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -167,6 +167,8 @@ spec:
                 minimum: 0
                 type: integer
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

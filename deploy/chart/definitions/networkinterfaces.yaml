@@ -192,6 +192,8 @@ spec:
                 maxItems: 1024
                 type: array
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -131,6 +131,8 @@ spec:
                 pattern: ^([0-9]{1,3}(\.[0-9]{1,3}){3})?$
                 type: string
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

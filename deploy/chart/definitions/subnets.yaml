@@ -312,6 +312,8 @@ spec:
                 maxLength: 253
                 type: string
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -189,6 +189,8 @@ spec:
                 maxItems: 4096
                 type: array
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -102,6 +102,8 @@ spec:
                 maxLength: 253
                 type: string
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         type: object

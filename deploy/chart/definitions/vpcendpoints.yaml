@@ -205,6 +205,8 @@ spec:
                 maxItems: 256
                 type: array
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         - spec

@@ -321,6 +321,8 @@ spec:
                 maxItems: 16
                 type: array
             type: object
+            default:
+              observedGeneration: 0
         required:
         - metadata
         type: object

@@ -36,6 +36,11 @@ def files() -> dict[str, str]:
 def crd(kind: type[CustomResource]) -> dict[str, Any]:
     """Return the CustomResourceDefinition of `kind`."""
     structure = schema(kind)
+    # Helm 4 and Flux take an object without a status for ready. Their wait would end too early, or fail
+    # when the controller's first status says otherwise.
+    if any(column.title == "Ready" for column in kind.columns):
+        structure["properties"]["status"]["default"] = {"observedGeneration": 0}
+
     version = {
         "name": API_VERSION.removeprefix(f"{GROUP}/"),
         "served": True,
