@@ -466,6 +466,7 @@ def public_interfaces(nodes):
 
         nodes.add_vpc("blue", PUBLIC)
         nodes.settle()
+        wait_until(lambda: holders(nodes, PUBLIC) == [])  # the metric may still name the last test's holder
         yield
 
 
