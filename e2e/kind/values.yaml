@@ -2,4 +2,4 @@
 # so these give up availability for a shorter rollout.
 controller: {replicas: 1}
 webhook: {replicas: 1}
-node: {maxUnavailable: 100%}
+# Not node.maxUnavailable: a rollout of several daemons at once can stall (docs/reference/cluster.md, "Rollouts").
