@@ -156,6 +156,17 @@ def test_a_removed_annotation_interface_or_namespace_is_restored(overlay):
     wait_until(lambda: overlay.claim("one").key != key)
 
 
+def test_a_file_of_another_device_is_not_taken_for_the_namespace(overlay, tmp_path):
+    file = tmp_path / "netns"
+    file.touch()
+    mounts.mount("/dev/null", str(file), "none", mounts.MS_BIND)
+    try:
+        assert not wireguard._is_namespace(file)
+    finally:
+        mounts.umount(str(file))
+    assert wireguard._is_namespace(overlay.tunnel("one").netns)
+
+
 def test_an_egress_address_leaves_a_dead_holder_which_reboots_with_a_new_key(overlay):
     before = overlay.claim("three")
     overlay.shell("router", "ip link set three down")
