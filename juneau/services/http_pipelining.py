@@ -24,16 +24,26 @@ _END_OF_HEADER: Final = b"\r\n\r\n"
 _MAX_LENGTH_DIGITS: Final = 20  # of 2**64
 
 
+def prepare(config: Any) -> None:
+    """Let a loaded `uvicorn.Config` make connections that have flow control from the start."""
+    original = getattr(config, "http_protocol_class", None)
+    if isinstance(original, type):
+        config.http_protocol_class = _limited_class(original)
+
+
 def limit_backlog(protocol: asyncio.Protocol) -> None:
-    """Give flow control to a new connection of uvicorn, if it parses with h11 or httptools."""
-    # A program that runs uvicorn itself chooses the class, so we can only replace it afterwards.
+    """Give flow control to a new connection of uvicorn that lacks it, as one from a program's own factory."""
     original: type = type(protocol)
-    protocol.__class__ = _limited_class(original)
+    limited = _limited_class(original)
+    if limited is not original:
+        protocol.__class__ = limited  # this slows down each access to an attribute, which `prepare` avoids
 
 
 @cache
 def _limited_class(original: type) -> type:
     modules = {each.__module__ for each in original.__mro__}
+    if __name__ in modules:  # it is limited already
+        return original
     if "uvicorn.protocols.http.httptools_impl" in modules:
         return _httptools_class(original)
     if "uvicorn.protocols.http.h11_impl" in modules:
@@ -41,36 +51,30 @@ def _limited_class(original: type) -> type:
     return original
 
 
-@cache
-def _flow_control_class() -> Any:
-    from uvicorn.protocols.http.flow_control import FlowControl
+def _set_backlog(flow: Any, size: int) -> None:
+    """Keep uvicorn's `FlowControl` from resuming while `size` bytes are too many."""
+    if size > _BACKLOG_BYTES:
+        flow.resume_reading = _stay_paused
+    elif flow.resume_reading is _stay_paused:
+        del flow.resume_reading
 
-    class BacklogFlowControl(FlowControl):
-        backlog_bytes = 0
 
-        def resume_reading(self) -> None:
-            if self.read_paused and self.backlog_bytes <= _BACKLOG_BYTES:
-                super().resume_reading()
-
-    return BacklogFlowControl
+def _stay_paused() -> None:
+    pass
 
 
 def _h11_class(base: Any) -> type:
     class PipelinedH11(base):  # type: ignore[misc]
         """h11 parses one request at a time, and keeps the rest in its buffer."""
 
-        def connection_made(self, transport: asyncio.Transport) -> None:
-            base.connection_made(self, transport)
-            self.flow = _flow_control_class()(transport)
-
         def handle_events(self) -> None:
             base.handle_events(self)
             if self.flow.read_paused and not self.cycle.more_body:
-                self.flow.backlog_bytes = len(self.conn._receive_buffer)
+                _set_backlog(self.flow, len(self.conn._receive_buffer))
 
         def on_response_complete(self) -> None:
             # The next request may be incomplete. If it is not, `handle_events` pauses again before any read.
-            self.flow.backlog_bytes = 0
+            _set_backlog(self.flow, 0)
             base.on_response_complete(self)
 
     return PipelinedH11
@@ -84,12 +88,11 @@ def _httptools_class(base: Any) -> type:
         _body_bytes_due = 0
         """At least this many of the next bytes are body, so they need not be searched for a header."""
 
-        def connection_made(self, transport: asyncio.Transport) -> None:
-            base.connection_made(self, transport)
-            self.flow = _flow_control_class()(transport)
-
         def data_received(self, data: bytes) -> None:
-            self._parse(self._unparsed + data)
+            if len(data) > _MIN_SLICE_BYTES or self.pipeline:
+                self._parse(self._unparsed + data)
+            else:  # the usual case: one slice, and nothing waits
+                self._parse_slice(data)
 
         def on_response_complete(self) -> None:
             base.on_response_complete(self)  # this begins the next request, which will resume reading
@@ -109,7 +112,7 @@ def _httptools_class(base: Any) -> type:
                     start = len(data)
 
             self._unparsed = data[start:]
-            self.flow.backlog_bytes = len(self._unparsed)
+            _set_backlog(self.flow, len(self._unparsed))
             if self._unparsed:
                 self.flow.pause_reading()
 

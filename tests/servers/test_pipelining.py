@@ -3,9 +3,11 @@
 import asyncio
 import re
 import time
+from functools import partial
 
 import pytest
 import uvicorn
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from juneau.services import VpcService, http_pipelining, load_service
 from juneau.testing.services import ServiceNetwork
@@ -35,7 +37,13 @@ async def main():
     await uvicorn.Server(uvicorn.Config(asgi, http="httptools", log_config=None)).serve()
 
 
+async def main_with_factory():
+    await uvicorn.Server(uvicorn.Config(asgi, http=partial(HttpToolsProtocol), log_config=None)).serve()
+
+
 def shop_with(server):
+    if server == "own factory":
+        return load_service(main_with_factory, name="shop")
     if server == "own uvicorn":
         return load_service(main, name="shop")
     if server == "wsgi":
@@ -62,13 +70,14 @@ def responses_to(requests, server):
         return net.run(client(), on=net.pod("blue"))
 
 
-@pytest.mark.parametrize("server", ["httptools", "h11", "wsgi", "own uvicorn"])
+@pytest.mark.parametrize("server", ["httptools", "h11", "wsgi", "own uvicorn", "own factory"])
 def test_a_server_reads_and_parses_no_faster_than_it_responds(server, monkeypatch):
     protocols = []
     limit_backlog = http_pipelining.limit_backlog
 
     def record(protocol):
         protocols.append(protocol)
+        assert (type(protocol).__module__ == http_pipelining.__name__) == (server != "own factory")
         limit_backlog(protocol)
 
     monkeypatch.setattr(http_pipelining, "limit_backlog", record)

@@ -81,6 +81,10 @@ def _is_of_uvicorn(factory: ProtocolFactory) -> bool:
     return getattr(factory, "__module__", "") == "uvicorn.server" and inspect.isfunction(factory)
 
 
+def _config_of(factory: ProtocolFactory) -> uvicorn.Config | None:
+    return inspect.getclosurevars(factory).nonlocals.get("config")
+
+
 def unwrapped(app: object) -> object:
     """Return the user's web application inside `app`, without the wrappers that juneau has put around it,
     such as the adapter from WSGI to ASGI. Any other object is returned unchanged.
@@ -97,7 +101,7 @@ def app_of(factory: ProtocolFactory) -> object:
     """
     app: object
     if _is_of_uvicorn(factory):
-        config = inspect.getclosurevars(factory).nonlocals.get("config")
+        config = _config_of(factory)
         if config is None or config.factory:
             return None
         app = unwrapped(config.app)
@@ -115,6 +119,7 @@ def with_pod_state(factory: ProtocolFactory) -> ProtocolFactory:
     if not _is_of_uvicorn(factory):
         return factory
 
+    http_pipelining.prepare(_config_of(factory))
     # The other protocols have the same attributes.
     return lambda: attach_caller(cast("H11Protocol", factory()))
 
