@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
+from itertools import product
 from typing import Any
 
 import pytest
@@ -104,7 +105,7 @@ def test_behaves_as_asyncios_reader(calls: list[tuple[Any, ...]]) -> None:
     asyncio.run(assert_as_asyncio(calls))
 
 
-@pytest.mark.parametrize("read", [("readline",), ("readexactly", 5_001)])
+@pytest.mark.parametrize("read", [("readline",), ("readexactly", 5_001), ("read", 5_001)])
 @pytest.mark.parametrize("ends", ["cancel", "eof", "reset", "eof reset"])
 @pytest.mark.parametrize("data", [b"", piece(5_000), piece(5_000, newline=True)], ids=["none", "part", "all"])
 async def test_a_blocked_read_ends_as_asyncios(read: tuple[Any, ...], ends: str, data: bytes) -> None:
@@ -113,10 +114,47 @@ async def test_a_blocked_read_ends_as_asyncios(read: tuple[Any, ...], ends: str,
     await assert_as_asyncio([read, ("together", *events), read])
 
 
-@pytest.mark.parametrize("size", [LIMIT - 1, LIMIT, LIMIT + 1, 3 * LIMIT])
+@pytest.mark.parametrize("size", [0, LIMIT - 1, LIMIT, LIMIT + 1, 3 * LIMIT])
 async def test_a_line_has_asyncios_limit(size: int) -> None:
     await assert_as_asyncio([("readline",), ("feed", piece(size, newline=True))])
     await assert_as_asyncio([("readline",), ("feed", piece(size)), ("feed", b"\nnext")])
+
+
+@pytest.mark.parametrize("method", ["read", "readexactly"])
+@pytest.mark.parametrize("size", [-1, 0, 1, 100, 200, LIMIT, LIMIT + 100])
+async def test_reads_split_pieces_and_resume_as_asyncios(method: str, size: int) -> None:
+    read = method, size
+    await assert_as_asyncio([("at_eof",), read])
+    for sizes in product([100, LIMIT], repeat=3):
+        feeds = [("feed", piece(each)) for each in sizes]
+        await assert_as_asyncio([*feeds, read, *feeds, read, read])
+        await assert_as_asyncio([*feeds, (method, sum(sizes)), read])
+
+
+@pytest.mark.parametrize("read", [("readline",), ("read", 3_000), ("readexactly", 3_000)])
+async def test_reads_of_copied_data_resume_as_asyncios(read: tuple[Any, ...]) -> None:
+    await assert_as_asyncio([("feed", piece(2_999, newline=True))] * 6 + [read] * 6)
+
+
+@pytest.mark.parametrize("before", [b"", bytes(PIECE_BYTES)], ids=["first", "behind a piece"])
+async def test_a_bytearray_may_change_after_it_was_fed(before: bytes) -> None:
+    reader, data = StreamReader(), bytearray(FRAME)
+    reader.feed_data(before)
+    reader.feed_data(data)
+    data.reverse()
+    assert await reader.read(65_536) == before + FRAME
+
+
+async def test_a_limit_of_0_and_a_second_waiting_read_are_refused() -> None:
+    with pytest.raises(ValueError, match="Limit"):
+        StreamReader(0, asyncio.get_running_loop())
+
+    reader = StreamReader()
+    reads = asyncio.gather(reader.read(1), reader.read(1), return_exceptions=True)
+    await asyncio.sleep(0)
+    reader.feed_data(b"ab")
+    first, second = await reads
+    assert (first, type(second)) == (b"a", RuntimeError)
 
 
 @pytest.mark.parametrize("size", [1, PIECE_BYTES])
@@ -168,7 +206,11 @@ async def test_a_small_piece_does_not_cause_a_copy_of_the_large_one_before() -> 
     reader.feed_data(data)
     reader.feed_data(b"tail")
     assert reader._pieces[0] is data
-    assert await reader.read(65_536) == data + b"tail"
+
+    view = piece(PIECE_BYTES)
+    reader.feed_data(view)
+    assert reader._pieces[2] is view
+    assert await reader.read(65_536) == data + b"tail" + view
 
 
 async def test_small_pieces_do_not_keep_their_buffer() -> None:

@@ -240,7 +240,7 @@ def syn_sent(
     server = Endpoint(THEIRS.ip, 8_080)
     conn = host.tcp.connect(server, local=Endpoint(OURS.ip, 33_000), path="path", now=host.now)
     peer = Peer(host, iss=peer_iss, remote_iss=host_iss, local=server, remote=conn.local)
-    assert peer.one().flags == "S"
+    assert peer.one().flags == ("SEC" if options.ecn == "active" else "S")
     return host, peer, conn
 
 
