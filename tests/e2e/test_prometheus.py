@@ -167,7 +167,10 @@ def test_the_pod_monitors_find_all_parts_and_every_alert_has_data(tenant, ask):
     wanted = {"juneau-node": 2, "juneau-controller": 2, "juneau-webhook": 2}
     wait_until(lambda: ask('sum by (job) (up{job=~"juneau-.*"})', "job") == wanted)
     alerts = (ROOT / "docs/operate/monitoring.md").read_text().partition("## Alerts")[2].partition("\n## ")[0]
-    only_after_a_fault = {"juneau_controller_pod_not_in_subnet"}  # see test_with_tenants_lost_cni.py
+    only_after_a_fault = {
+        "juneau_controller_pod_not_in_subnet",  # see test_with_tenants_lost_cni.py
+        "juneau_worker_events_total",  # see tests/lab/test_application_workers.py
+    }
     only_with_routers = {"juneau_controller_routes_without_router"}  # see tests/control/test_router_routes.py
     for name in set(re.findall(r"juneau_\w+", alerts)) - only_after_a_fault - only_with_routers:
         wait_until(lambda name=name: ask(f"count({name})", ""))

@@ -136,7 +136,7 @@ def test_names_resolve_in_both_directions(juneau, sites):
 
 def test_one_more_rule_opens_the_cluster_ips_to_the_site(juneau, sites):
     address = sites["ada"].run("dig", "+short", "@10.80.1.2", "web.ada.svc.cluster.local").stdout.strip()
-    assert from_site(sites["ada"], f"{address}/hostname") == ""
+    assert "Connection timed out" in from_site(sites["ada"], f"{address}/hostname")
 
     rule = block(PAGE, "cluster-ips", "text")
     juneau.kubectl("exec", "-n=ada-edge", "deployment/vpn", "--", "nft", f"add rule ip site names {rule}")
