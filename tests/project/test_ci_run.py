@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 
 MAKE = """
 echo "$1 $JUNEAU_REQUIRE_ALL" >>made
-until [ -s build.pid ]; do sleep 0.01; done
+until [ "$1" = lint ] || [ -s build.pid ]; do sleep 0.01; done
 case " $HANGING " in *" $1 "*) sleep 600 & echo $! >"$1.pid"; wait ;; esac
 case $1 in
   test | e2e-api-sample | test-compiled-sample) echo "SKIPPED [2] tests/of_$1.py:7: no suites" ;;
@@ -112,7 +112,7 @@ def test_a_failed_suite_fails_the_run_and_the_others_still_run_once(ci: Ci, fail
     assert status == 1
     assert lines[-2].endswith(f" s: {failing}")
     assert lines[-1] == f"== 1 failed in 2.0s of {failing.split()[0]} =="
-    assert sorted(ci.targets()) == sorted([*matrix("ci"), "setup-e2e"])
+    assert sorted(ci.targets()) == sorted([*matrix("ci"), "lint", "setup-e2e"])  # check includes lint
 
 
 @pytest.mark.parametrize("failing", ["check", "docs", "demo"])
@@ -121,6 +121,18 @@ def test_an_early_failure_ends_the_build_of_the_cluster(ci: Ci, failing: str):
     assert status != 0
     assert ci.targets()[-1] == failing
     wait_until(lambda: not ci.is_running("build"))
+
+
+def test_a_finding_of_ruff_ends_the_run_before_anything_else(ci: Ci):
+    status, _ = ci.run(FAILING="lint")
+    assert status != 0
+    assert ci.targets() == ["lint"]
+
+
+def test_the_summary_has_the_seconds_of_each_step_also_of_a_failed_one(ci: Ci):
+    _, lines = ci.run(FAILING="test-wheel")
+    timed = re.findall(r"^ +\d+ make (\S+)$", "\n".join(lines), re.M)
+    assert sorted(timed) == sorted(ci.targets())
 
 
 def test_a_failed_build_of_the_cluster_fails_the_run_with_its_output(ci: Ci):
