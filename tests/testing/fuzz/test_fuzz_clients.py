@@ -282,8 +282,14 @@ def test_an_async_call_that_blocks_the_loop_is_named_also_if_the_server_polls(ru
         run(calls, server=server)
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize(
+    "bug", [pytest.param(b, marks=() if b == "awaits in its cleanup" else pytest.mark.soak) for b in BUGS]
+)
 def test_the_search_reaches_each_bug(bug, tmp_path):
-    with pytest.raises(BugsFound, match=BUGS[bug][1]):
-        fuzz(UPPER, calls=timed(bug), budget_s=15, output=tmp_path)
+    with pytest.raises(BugsFound, match=BUGS[bug][1]) as found:
+        fuzz(UPPER, calls=timed(bug), budget_s=200, max_findings=1, output=tmp_path)
+
+    # The seed decides the order of cases, so their number does not depend on the machine.
+    # Only one of the 212 idle times shows that bug, and it comes after the common ones.
+    cases = sum(count for count, _ in found.value.report.tried.values())
+    assert cases <= (650 if bug == "fails after idle" else 100)

@@ -30,6 +30,7 @@ from juneau.testing.fuzz.reproducers import of_clients
 from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript
 from juneau.testing.fuzz.search import Family, Reporting, Search
 from juneau.testing.fuzz.shrinking import minimize
+from juneau.testing.fuzz.sources import Program
 from juneau.testing.fuzz.target import FuzzError, Target
 
 REPEATS: Final = 11, 101
@@ -219,13 +220,26 @@ class ClientSearch(Search[Faults]):
     def _cancellations(self, waiting: list[Result]) -> list[CallFault]:
         """Return the faults that cancel these calls at each of their first `EDGE` suspensions."""
         kinds = ["cancel-suspended", "cancel-resumed"]
-        if any(f"{os.sep}anyio{os.sep}" in file for file, _ in self.program.executed):
+        if waiting and self._uses_anyio(waiting):
             kinds.append("cancel-scope")
         faults = []
         for result in waiting:
             for at in range(min(result.suspensions, EDGE)):
                 faults += [CallFault(result.call, kind, at) for kind in kinds]
         return faults
+
+    def _uses_anyio(self, waiting: list[Result]) -> bool:
+        """Return whether the client runs code of anyio. An import proves nothing: pytest imports it too."""
+
+        def runs_anyio(program: Program) -> bool:
+            return any(f"{os.sep}anyio{os.sep}" in file for file, _ in program.executed)
+
+        if runs_anyio(self.program):
+            return True
+
+        # It may do so only in its cleanup, which is where a cancelled scope differs from `Task.cancel`.
+        cancels = tuple(CallFault(result.call, "cancel") for result in waiting)
+        return runs_anyio(self.judge.program(cancels))
 
     @property
     def _calls(self) -> list[int]:
