@@ -20,7 +20,7 @@ from juneau.testing.fuzz.reproducers.of_servers import code_of_steps
 from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.script import code_of
 from juneau.testing.fuzz.session import CUT
-from juneau.testing.strategies import Abort, Receive, Reconnect, Send, Shutdown, StartTls
+from juneau.testing.strategies import Abort, Pause, Receive, Reconnect, Send, Shutdown, StartTls
 from tests.self_signed import certificate
 from tests.testing.fuzz import fuzzed_servers as servers
 
@@ -102,6 +102,18 @@ def test_the_script_waits_for_an_error_that_a_timer_raises(tmp_path, monkeypatch
         replay("late.py:handle", tcp=port, steps=[Send(b"\n"), Receive(1)], session=b"a\n", output=tmp_path)
     shown = python(found.value.report.findings[0].script)
     assert ("Waiting 3 s" in shown.stdout, "IndexError" in shown.stderr) == (True, True), shown
+
+
+@pytest.mark.parametrize(
+    ("pause_us", "seconds"),
+    [
+        (10, "0.03"),  # a cut
+        (40_000, "0.06"),  # half of a reply's delay, so it must stay below 0.08
+        (101_000, "0.131"),  # just after a timer of 0.1 s
+    ],
+)
+def test_a_scripts_pause_has_a_margin_for_the_scheduler(pause_us, seconds):
+    assert code_of_steps("client", (Pause(pause_us),), 1).endswith(f"connection.wait({seconds})\n")
 
 
 @pytest.mark.slow

@@ -135,7 +135,15 @@ def _verdict(
 
 
 def _seconds(pause: Pause) -> float:
-    return max(pause.duration / SECOND, _KERNEL_CUT_S) if pause.duration >= CUT.duration else 0
+    """Return how long a script waits for this pause of the simulation, or 0 if it does not."""
+    if pause.duration < CUT.duration:
+        return 0
+
+    # A pause may outlast a timer of the server by only 1 ms, and on a real machine that timer starts late.
+    # Another pause is half of a reply's delay, and must still end before the reply.
+    seconds = pause.duration / SECOND
+    margin_s = min(seconds / 2, _KERNEL_CUT_S)
+    return max(seconds + margin_s, _KERNEL_CUT_S)
 
 
 def code_of_steps(name: str, steps: Steps, reply_s: int) -> str:
