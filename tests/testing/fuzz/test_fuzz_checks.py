@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 import traceback
+from itertools import islice
 from pathlib import Path
 from random import Random
 
@@ -425,6 +426,15 @@ def test_the_script_exits_with_1_for_the_bug_and_with_0_for_a_correct_server(nam
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", CORRECT)
-def test_the_search_gives_no_false_alarm(name):
-    assert not fuzz(CORRECT[name], client=talk, budget_s=60).is_sampled
+def test_the_search_gives_no_false_alarm(name, monkeypatch):
+    endless = Cases.endless
+
+    def first_random_cases(cases):
+        family = endless(cases)
+        return family._replace(cases=islice(family.cases, 300))
+
+    # The search ends with its last case and not with its budget, so a slow machine tries as many.
+    monkeypatch.setattr(Cases, "endless", first_random_cases)
+    assert not fuzz(CORRECT[name], client=talk, budget_s=800).is_sampled
