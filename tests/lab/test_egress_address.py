@@ -49,6 +49,11 @@ COUNT_LEAKS = f"""table ip leaks {{
     counter leaks {{}}
     chain count {{
         type filter hook forward priority filter
+
+        # A former holder forwards a late packet of a server, and reports after 3 s that ARP has failed.
+        # That error comes from the node itself, and not from a Pod.
+        icmp type destination-unreachable icmp code host-unreachable return
+
         ip daddr {SERVERS["blue"]} ip saddr != {BLUE} counter name leaks
         ip daddr {SERVERS["green"]} ip saddr != {GREEN} counter name leaks
         ip daddr {SERVERS["grey"]} ip saddr {{ {BLUE}, {GREEN} }} counter name leaks
