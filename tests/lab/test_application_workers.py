@@ -43,7 +43,6 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
         outcomes = json.loads(client.communicate(timeout=120)[0])
 
     assert outcomes.keys() == {"old", "new", "handler: old", "handler: old bye", "handler: new"}
-    # If a retry has read the new key first, the change is noticed only after the drain.
     wait_until(lambda: worker(lab, "shop.py")["events"]["worker.new_secret"] > 1)
     events = worker(lab, "shop.py")["events"]
     assert (events["worker.new_secret"], events.get("worker.restarts", 0)) == (2, 0)
