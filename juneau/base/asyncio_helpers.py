@@ -88,7 +88,7 @@ async def finish(step: Awaitable[_T], then: Callable[[_T], object] = lambda _: N
 
 
 def uninterrupted(method: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, Coroutine[Any, Any, _T]]:
-    """Decorate a method that must not stop halfway: it runs to its end even if its caller is cancelled."""
+    """Decorate a function that must not stop halfway: it runs to its end even if its caller is cancelled."""
 
     @wraps(method)
     async def run(*args: _P.args, **kwargs: _P.kwargs) -> _T:

@@ -2,9 +2,12 @@
 
 import asyncio
 import json
+import os
+import signal
 import socket
 import sys
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -163,6 +166,23 @@ seen = mib, os.environ["OMP_NUM_THREADS"], os.environ["A"], [f"/proc/{os.getpid(
         assert options == [300, "1", "own"]
         assert "described_shop" not in sys.modules
         await until(lambda: not any(Path(each).exists() for each in paths))  # it has no settings to check
+
+
+@pytest.mark.slow
+async def test_a_stop_waits_for_a_process_that_is_already_being_killed(shop, monkeypatch):
+    processes = []
+    spawn = asyncio.create_subprocess_exec
+
+    async def record(*command, **options):
+        processes.append(await spawn(*command, **options))
+        return processes[-1]
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", record)
+    # A process ends some time after SIGKILL.
+    monkeypatch.setattr(os, "killpg", partial(asyncio.get_running_loop().call_later, 0.2, os.killpg))
+    async with shop(""):  # it has no settings, so its process is killed as this block begins
+        pass
+    assert [process.returncode for process in processes] == [-signal.SIGKILL]
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, TypeVar
 from pydantic import BaseModel, TypeAdapter
 
 from juneau.base import inherited_sites, package_env
+from juneau.base.asyncio_helpers import uninterrupted
 from juneau.base.backoff import RESTARTS
 from juneau.cli.describers.verdicts import Verdicts
 from juneau.model.addressing import InstalledService, PodFile
@@ -171,6 +172,7 @@ async def _started(config: DescriberConfig) -> AsyncIterator[_Child]:
         yield _Child(process, reader, writer)
 
 
+@uninterrupted
 async def _kill_group(process: asyncio.subprocess.Process) -> None:
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
