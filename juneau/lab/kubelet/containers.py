@@ -174,6 +174,8 @@ class PodContainers:
             return f"its command exited with {code}" if code else ""
         finally:
             _signal(started, signal.SIGKILL)
+            if started:  # otherwise the event loop could close before it has seen the exit
+                await finish(started[0].wait())
 
     async def _start(self, container: ContainerPlan) -> None:
         with (self._folder / f"{container.name}.log").open("ab") as output:
