@@ -52,7 +52,7 @@ def test_a_feature_that_a_run_did_not_reach_is_added_later(bench, tmp_path, cpu,
     assert bench("--features=gateway", tables=["second\n"], cpu=cpu) == 0
 
     assert saved(tmp_path)["samples"] == {"w": {"a": [1, None, 3]}}
-    assert saved(tmp_path)["tables"] == {"endpoint": "first\n", "gateway": table}
+    assert saved(tmp_path)["tables"] == {"plain_handlers": "first\n", "gateway": table}
 
 
 def test_features_cannot_be_added_without_a_saved_run(bench, capsys):
