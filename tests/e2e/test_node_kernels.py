@@ -1,7 +1,10 @@
 """An operator checks a node beforehand, and is told of a kernel that rejects the BPF programs."""
 
+import re
+
 import pytest
 
+from bench.peers.encrypted_nodes import kernel_has_wireguard
 from tests.e2e.doc_commands import follow
 
 pytestmark = pytest.mark.cluster
@@ -30,7 +33,8 @@ def test_the_guides_command_runs_doctor_on_a_chosen_node(juneau, monkeypatch):
     printed = follow(juneau, "check a node")
     assert "ok    BPF programs: the kernel accepts them" in printed
     assert "ok    CNI plugins" in printed
-    assert "\nwarn " not in printed
+    warnings = re.findall(r"^warn +([^:]*)", printed, re.MULTILINE)
+    assert warnings == ([] if kernel_has_wireguard() else ["WireGuard"])
 
 
 def test_a_daemon_whose_programs_are_rejected_writes_an_event(juneau):
