@@ -17,6 +17,7 @@ CPU_BOUND = (
     "test_killed_cluster_cleanup.py",
     "test_network_policy.py",
     "test_pod_lifecycle.py",
+    "test_service_packages.py",
     "test_with_tenants_caller_addresses.py",
 )
 """They start dozens of Pods or processes at once."""
@@ -31,8 +32,8 @@ HITLESS_ROLLOUTS = (
 )
 """A deleted daemon waits only 15 s for its successor, so these must not run beside a CPU-bound file."""
 
-FIRST_FILES = (*CPU_BOUND, *HITLESS_ROLLOUTS, "test_outages.py")
-"""The files of one shard never overlap. The last one is here so that both shards take equally long."""
+FIRST_FILES = (*CPU_BOUND, *HITLESS_ROLLOUTS)
+"""The files of one shard never overlap."""
 
 
 def assign(item):
