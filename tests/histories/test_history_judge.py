@@ -1,6 +1,7 @@
 """The judge finds what the manual forbids, and excuses only what it states."""
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from tests.histories.flows import Flow
 from tests.histories.judge import Judge
 from tests.histories.model.probes import Probe
 from tests.histories.steps import Finding
+from tests.histories.virtual_services import VirtualServices
 
 CLIENT = "10.80.0.10"
 SERVER = "10.80.0.11"
@@ -176,3 +178,30 @@ def test_a_connection_must_end_if_its_endpoint_gets_another_service_with_the_sam
     example.put("VpcEndpoint", "e", endpoint_spec("red", "red") | twin)
     assert "former Service goes on" in judge.held_difference(flow, tick=1, healed_tick=1)
     assert judge.held_difference(flow, tick=2, healed_tick=2) is None
+
+
+def test_pods_of_two_nodes_may_have_one_caller_address_and_the_lookup_must_not_mix_them(example):
+    example.add_vpc("blue", "10.81.0.0/24")
+    backends = example.add_pod("blue", "10.81.0.10"), example.add_pod("blue", "10.81.0.11")
+    example.change_pod(example.server, node="two")
+    example.change_pod(backends[1], node="two")
+    callers = dict(zip(backends, (example.client, example.server), strict=True))
+    flows = [
+        Flow(Probe(caller, CLUSTER_IP, 80, "tcp"), receiver=backend, source="240.0.8.1")
+        for backend, caller in callers.items()
+    ]
+
+    def look_up(named):
+        def answer(questions, timeout_s):
+            for question in questions:
+                name = named.get(question.probe.sender)
+                question.answer = f"HTTP/1.1 200 {name}".encode() if name else b"HTTP/1.1 403"
+
+        cluster = SimpleNamespace(service_address=lambda subnet, name: "10.81.0.2")
+        services = VirtualServices(cluster, None, example, {life: life for life in example.pods}, Counter())
+        services._collect_answers = answer
+        return services.look_up_callers(flows, timeout_s=0)
+
+    assert look_up(callers) == []
+    with pytest.raises(Finding, match="the caller lookup takes"):
+        look_up(dict.fromkeys(backends, example.server))

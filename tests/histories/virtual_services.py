@@ -51,8 +51,9 @@ class VirtualServices:
         """Let backends look up the callers of `flows`. Return how the answers differ from the model."""
         config = self._timeline.now
         flows = [flow for flow in flows if flow.source and at.inside(flow.source, at.CALLER_POOL)]
-        callers = {flow.source: self._timeline.pods[flow.probe.sender] for flow in flows}
-        calls = {(flow.receiver, flow.source) for flow in flows}
+        # An address alone is no key: each node allocates those of its Pods from the same range.
+        callers = sorted({(flow.source, flow.probe.sender) for flow in flows})
+        calls = {(flow.receiver, flow.source, flow.probe.sender) for flow in flows}
 
         questions = []
         for pod in config.all("Pod"):
@@ -135,9 +136,10 @@ class VirtualServices:
             return
 
         probe = Probe(pod.life, address, 80, "tcp")
-        for source, caller in callers.items():
+        for source, sender in callers:
+            caller = self._timeline.pods[sender]
             request = f"GET /v1/callers/{source} HTTP/1.0\r\n\r\n".encode()
-            if (pod.life, source) in calls:
+            if (pod.life, source, sender) in calls:
                 yield Question("the lookup", probe, request, Grade.MUST, partial(difference, caller))
             elif (caller.node, caller.vpc) == (pod.node, pod.vpc):
                 # A Pod never has a caller address in its own Vpc. Only providers have the lookup.
