@@ -10,6 +10,7 @@ from tests.histories.examples import CLUSTER_IP, DENY_INGRESS, Example
 from tests.histories.excuses import Excuse
 from tests.histories.flows import Flow
 from tests.histories.judge import Judge
+from tests.histories.model.addresses import PRIVATE_SERVER, SITE
 from tests.histories.model.probes import Probe
 from tests.histories.steps import Finding
 from tests.histories.virtual_services import VirtualServices
@@ -64,6 +65,18 @@ def test_an_endpoint_slice_may_lag_behind_the_labels_of_its_pod(example, judge):
     example.mark_settled()
     with pytest.raises(Finding, match="without a path"):
         judge.check_payload(flow_to(example, CLUSTER_IP, 80), example.server, CLIENT)
+
+
+def test_a_new_router_may_send_to_the_old_one_until_its_node_has_the_endpoint_slice(example, judge):
+    example.set_route("red", SITE, "router", {"namespace": "red", "name": "web"})
+    example.mark_settled()
+    new_router = example.add_pod("red", "10.80.0.5")
+    flow = Flow(Probe(new_router, PRIVATE_SERVER, 7000, "udp"))
+    judge.check_payload(flow, example.server, "10.80.0.5")
+
+    example.mark_settled()
+    with pytest.raises(Finding, match="without a path"):
+        judge.check_payload(flow, example.server, "10.80.0.5")
 
 
 def test_no_lag_excuses_reaching_a_later_tenant_of_the_same_name(example, judge):
