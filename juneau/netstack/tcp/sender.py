@@ -30,6 +30,8 @@ from juneau.netstack.types import MILLISECOND, SECOND, Micros
 
 _FEW_RECORDS: Final = 32
 _RTO_AFTER_SYN_LOSS: Final[Micros] = 3 * SECOND
+_SYN_AFTER_STALE_PEER: Final[Micros] = 10 * MILLISECOND
+"""The time for our RST to take effect before the SYN is repeated. Linux waits two ticks: 2 to 20 ms."""
 _NO_BLOCKS: Final[list[tuple[int, int]]] = []
 _IDLE_PRR: Final = Prr(0)
 """The PRR state that all senders share until their first recovery. It is never modified."""
@@ -233,6 +235,15 @@ class Sender:
         self.retries += 1
         self.rtt.on_timeout()
         self.timer_at = now + self.rtt.current_rto()
+
+    def on_stale_peer(self, now: Micros) -> None:
+        """Repeat our SYN soon, because the peer has answered it from an earlier connection, which our RST
+        ends.
+        """
+        # As on Linux, only the first retransmission comes early, so that such segments cannot use up all.
+        is_first_syn_out = self.timer is RTO and not self.retries
+        if is_first_syn_out and self._settings.syn_retries:
+            self.timer_at = min(self.timer_at, now + _SYN_AFTER_STALE_PEER)
 
     def on_simultaneous_open(self) -> None:
         """Stop the timer for a simultaneous open. The SYN-ACK that follows starts it again."""

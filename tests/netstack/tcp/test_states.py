@@ -6,7 +6,7 @@ import pytest
 
 from juneau.netstack.events import Accepted, Closed, Connected, Readable
 from juneau.netstack.tcp import State, TcpSettings
-from juneau.netstack.types import SECOND, CloseReason, Misuse
+from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Misuse
 from juneau.testing import packets
 from tests.netstack.tcp.tcp_kit import (
     NO_TIMESTAMPS,
@@ -62,6 +62,33 @@ def test_syn_sent_answers_a_wrong_ack_by_rst(isns):
     assert peer.one().short == ("R", 9, 0, 0)
     peer.inject("SA", 0, 0)
     assert peer.one().short == ("R", 0, 0, 0)
+    assert conn.state is State.SYN_SENT
+
+
+def test_the_syn_is_repeated_10_ms_after_the_rst_for_a_stale_peer():
+    host, peer, conn = syn_sent()
+    peer.inject("A", 0, 9)
+    assert peer.one().short == ("R", 9, 0, 0)
+    [(at, packet)] = host.advance(SECOND // 2)
+    assert (at, peer.see(packet).short) == (10 * MILLISECOND, ("S", 0, 0, 0))
+    peer.inject("SA", 0, 1)
+    assert conn.state is State.ESTABLISHED
+
+
+def test_a_stale_peer_hastens_only_the_first_retransmission_of_the_syn():
+    host, peer, conn = syn_sent()
+    repeated = []
+    for step in range(20):
+        peer.inject("A", 0, 9)
+        assert peer.one().short == ("R", 9, 0, 0)
+        repeated += [step * 6 * MILLISECOND + at for at, _ in host.advance(6 * MILLISECOND)]
+    assert (repeated, conn.state) == ([10 * MILLISECOND], State.SYN_SENT)
+
+
+def test_a_stale_peer_does_not_shorten_a_connect_without_retransmissions():
+    host, peer, conn = syn_sent(adjusted(NO_TIMESTAMPS, syn_retries=0))
+    peer.inject("A", 0, 9)
+    host.advance(SECOND // 2)
     assert conn.state is State.SYN_SENT
 
 
