@@ -178,7 +178,7 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
 
     The class attributes `server`, `tcp`, `tls`, `skip`, `strict` and `accept` are the arguments of `fuzz`.
     The server must use TCP, and rules and overrides cannot be async. `@settings` works on the class;
-    `__init__` and `teardown`, in which the server starts and ends, do not count against the deadline.
+    `__init__`, `teardown` and the start of the server do not count against the deadline.
 
     After each command, the machine checks for uncaught `exceptions` and `hangs`. At the end of an example, it
     closes the connections, and checks for logged `exceptions`, `leaks` and the `next-client`. That client
@@ -238,6 +238,7 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         self._accepted = accepted_in(kind.accept)
         self._child: process.Child | None = None
         self._opened = 0
+        self._is_opening_default = False
         self._ended = frozenset[int]()
         self._cut_at: int | None = None
         self._lost = ""
@@ -257,7 +258,14 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
     @functools.cached_property
     def connection(self) -> Connection:
         """The default connection to the server, which is opened at its first use."""
-        return self.connect()
+        self._is_opening_default = True
+        try:
+            return self.connect()
+        except BaseException:
+            vars(self).pop("connection", None)  # the next use tries again
+            raise
+        finally:
+            self._is_opening_default = False
 
     def connect(self, vpc: str = "") -> Connection:
         """Open a further connection, from a new host.
@@ -272,6 +280,9 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
 
         connection = Connection(self, vpc)
         self.connections.append(connection)
+        if self._is_opening_default:  # otherwise `self.connection` in `on_connect` would open yet another
+            self._is_opening_default = False
+            vars(self)["connection"] = connection
         connection.reconnect()
         return connection
 
@@ -361,9 +372,10 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         if kind not in self._targets:
             context = kind.tls if isinstance(kind.tls, ssl.SSLContext) else None
             load = load_for_tenants if kind.as_service else load_server
-            server = load(kind.server, kind.tcp, None)
-            target = Target(server, kind.tcp, False, None, None, self.setup_network, context)
-            self._targets[kind] = start_server(target, tls=bool(kind.tls))[0]
+            with _outside_deadline():
+                server = load(kind.server, kind.tcp, None)
+                target = Target(server, kind.tcp, False, None, None, self.setup_network, context)
+                self._targets[kind] = start_server(target, tls=bool(kind.tls))[0]
         if self._targets[kind].udp:
             raise FuzzError(f"{kind.__name__}: a ServerMachine needs a TCP server")
         return replace(self._targets[kind], setup=self.setup_network)
@@ -413,7 +425,9 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
     def _command(self, method: str, *arguments: Any) -> Any:
         __tracebackhide__ = True
         if self._child is None:
-            self._start()
+            with _outside_deadline():
+                self._start()
+                self._command("ready")
         answer = self._exchange(Command(method, arguments))
         if answer is None:
             self._check(fatal_problems(self._outcome()))

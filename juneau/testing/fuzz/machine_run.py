@@ -139,6 +139,9 @@ class MachineRun(Run):
 
     # Commands
 
+    async def ready(self) -> None:
+        """Do nothing. The answer tells the machine that the server has started."""
+
     async def connect(self, number: int, vpc: str) -> None:
         async def create() -> Client:
             return Client(address, self.bed.port, tls=self.target.tls)

@@ -517,6 +517,40 @@ def test_the_start_and_the_end_of_the_server_do_not_count_against_the_deadline()
     run_state_machine_as_test(Slow)
 
 
+def test_a_server_that_the_first_rule_starts_does_not_count_against_the_deadline():
+    @settings(max_examples=1, stateful_step_count=1, deadline=1_000, database=None)
+    class SlowStart(Upper):
+        faults = ()
+
+        def setup_network(self, network):
+            block(network)
+
+    run_state_machine_as_test(SlowStart)
+
+
+@pytest.mark.parametrize("opens_further_first", [False, True])
+def test_on_connect_may_use_all_members_of_the_machine(opens_further_first):
+    class Greeted(Upper):
+        def __init__(self):
+            super().__init__()
+            self.greeted = []
+
+        def on_connect(self, connection):
+            self.wait(1)
+            assert self.connection.ask(b"a\n") == connection.ask(b"a\n") == b"A\n"
+            assert connection in self.connections
+            assert "server" in self.on_network(hosts_of)
+            self.greeted.append(connection)
+
+    machine = Greeted()
+    try:
+        further = [machine.connect()] if opens_further_first else []
+        machine.ask()
+        assert machine.greeted == [machine.connection, *further]
+    finally:
+        machine.teardown()
+
+
 def block(network):
     with outside_simulation():
         time.sleep(1.3)
