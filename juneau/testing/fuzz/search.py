@@ -33,7 +33,7 @@ from juneau.testing.fuzz.ids import Accepted, Key, at_place, id_of
 from juneau.testing.fuzz.places import COMBINED
 from juneau.testing.fuzz.problems import Problem
 from juneau.testing.fuzz.report import SIMULATED_CHECKS, Finding, Report, shown
-from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript, write_script
+from juneau.testing.fuzz.reproducers.assembly import Draft, NoScript, ScriptBudget, write_script
 from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.sources import Program, without_directories
 from juneau.testing.fuzz.target import RealAddress, Target
@@ -159,6 +159,7 @@ class Search(ABC, Generic[C]):
         self._arguments = dict(arguments)
         self._began = process.cpu_time()
         self._accepted, self._output, self._run_scripts = reporting
+        self._script_budget = ScriptBudget()
         self._reported: list[Problem] = []
         self._announced = 0
         """The number of findings that were passed to `on_finding`, and are therefore final."""
@@ -208,6 +209,7 @@ class Search(ABC, Generic[C]):
 
     def fuzz(self, budget_s: float, settings: hypothesis.settings, seed: int | None) -> None:
         self._budget_s = budget_s
+        self._script_budget.left_s = max(self._script_budget.left_s, budget_s)
         with contextlib.suppress(Stop), process.shims_installed():
             self._explore(settings, seed)
             self._check_findings()
@@ -497,7 +499,6 @@ class Search(ABC, Generic[C]):
             obstacle = "you have turned that off"
         elif server is None and needs_server:
             obstacle = "it cannot start this server, and needs a running one"
-        self.progress(f"trying the script: {problem.summary}")
         path.unlink(missing_ok=True)
         # These come last, so that PYTHONPATH can choose another version. pytest adds such directories.
         given = {os.path.abspath(each) for each in os.environ.get("PYTHONPATH", "").split(os.pathsep)}
@@ -505,7 +506,16 @@ class Search(ABC, Generic[C]):
         first = (f"sys.path += {list(dict.fromkeys([*paths, '.']))!r}",)
         try:
             drafts = (each._replace(settings=first + each.settings) for each in self._drafts(cases, problem))
-            return write_script(path, header, drafts, target.port or 0, server, obstacle)
+            return write_script(
+                path,
+                header,
+                drafts,
+                target.port or 0,
+                server,
+                obstacle,
+                self._script_budget,
+                lambda waited: self.progress(f"trying a script, {waited}: {problem.summary}"),
+            )
         except NoScript as error:
             path.unlink(missing_ok=True)
             return str(error)

@@ -53,7 +53,28 @@ def test_the_script_for_a_damaged_reply_is_confined_before_it_makes_a_call(tmp_p
 def test_a_script_that_crashes_is_not_reported_as_showing_the_bug(tmp_path):
     draft = assembly.Draft("def main():\n    return 'a bug'\n", 0, ("raise KeyError",))
     with pytest.raises(assembly.NoScript, match="it ends with: KeyError"):
-        assembly.write_script(tmp_path / "script.py", "", [draft], 0, None, "")
+        assembly.write_script(tmp_path / "script.py", "", [draft], 0, None, "", assembly.ScriptBudget())
+
+
+def test_scripts_that_never_end_share_one_budget_and_are_kept(tmp_path):
+    endless = assembly.Draft("def main():\n    pass\n", 0, ("time.sleep(600)",))
+    budget = assembly.ScriptBudget(3)
+    shown = []
+
+    def write(name):
+        return assembly.write_script(tmp_path / name, "", [endless], 0, None, "", budget, shown.append)
+
+    assert write("first.py") == "it was not tried to its end, because it still ran after 2 s"
+    assert write("second.py") == "it was not tried, because earlier scripts have used up the time for that"
+    assert shown[0] == "0 of 2 s"
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["first.py", "second.py"]
+
+
+@pytest.mark.parametrize(
+    ("left_s", "pauses_s", "share_s"), [(60, 0, 30), (60, 10, 40), (60, 40, 60), (1e9, 0, 120)]
+)
+def test_a_script_gets_its_pauses_and_half_of_the_remaining_time(left_s, pauses_s, share_s):
+    assert assembly.ScriptBudget(left_s).share_of(assembly.Draft("", pauses_s)) == share_s
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ here (`_MODULES`), so that they are linted and typed. This module reads their so
 definitions that a script uses, directly or not, by matching names.
 
 The kernel may order events differently from the simulation, so several drafts of a script are run until one
-shows the bug. A script that does not show it is not kept.
+shows the bug. A script that ends without showing it is not kept. All scripts of a run share a `ScriptBudget`,
+and a script for which that has no time left is kept untried.
 
 A change must keep the top-level names of `_MODULES` distinct, as they share one namespace in a script. And
 only a script that says so may count as showing the bug: Python also exits with 1 after a crash.
@@ -23,7 +24,8 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -34,6 +36,10 @@ from juneau.testing.fuzz.script import Function, comment
 
 LONGEST_S: Final = 40
 """The most seconds of pauses that a script may have if the fuzzer is to try it."""
+BUDGET_S: Final = 60.0
+"""The real seconds that all scripts of one run may take together, unless the run's own budget is larger."""
+_TIMEOUT_S: Final = 3.0 * LONGEST_S
+"""The most real seconds that one script may take, however large the budget is."""
 _MODULES: Final = (
     hosting,
     connection,
@@ -77,14 +83,34 @@ class Draft(NamedTuple):
     """Whether `main()` starts the server itself, on the simulated network."""
 
 
+class ScriptBudget:
+    """The real time that is left for trying the scripts of one run."""
+
+    def __init__(self, seconds: float = BUDGET_S) -> None:
+        self.left_s = seconds
+
+    def share_of(self, draft: Draft) -> float:
+        """Return the seconds that a script may take: its pauses, and half of the remaining time. A script
+        that never ends thus leaves time for later ones, most of which need only a second.
+        """
+        return min(draft.seconds + self.left_s / 2, self.left_s, _TIMEOUT_S)
+
+
 def write_script(
-    path: Path, header: str, drafts: Iterable[Draft], port: int, server: Function | None, obstacle: str
+    path: Path,
+    header: str,
+    drafts: Iterable[Draft],
+    port: int,
+    server: Function | None,
+    obstacle: str,
+    budget: ScriptBudget,
+    progress: Callable[[str], object] = lambda text: None,
 ) -> str:
     """Write the first draft that shows the bug on kernel sockets to `path`, and return "".
 
     `obstacle` is a reason why no script can be tried, or "". With one, or if a draft's pauses take too long,
-    write the draft untried, and return why. Raise NoScript if no draft shows the bug, or if one does not end
-    or gives no verdict.
+    write the draft untried, and return why. Do the same if a draft does not end within its share of `budget`.
+    Raise NoScript if no draft shows the bug, or if one gives no verdict.
     """
     tried = []
     where = "on kernel sockets"
@@ -98,11 +124,18 @@ def write_script(
         if obstacle or draft.seconds > LONGEST_S:
             reason = obstacle or f"it takes {draft.seconds:.0f} s"
             return f"it was not tried, because {reason}"
-        status, said = attempt(path)
+
+        timeout_s = budget.share_of(draft)
+        if timeout_s < draft.seconds + 1:  # Python and the program need a second to start
+            return "it was not tried, because earlier scripts have used up the time for that"
+        began = time.monotonic()
+        status, said = attempt(path, timeout_s, progress)
+        budget.left_s -= time.monotonic() - began
+
         if status == 1:
             return ""
         if status is None:
-            raise NoScript("it does not end")
+            return f"it was not tried to its end, because it still ran after {timeout_s:.0f} s"
         if status != 0:
             raise NoScript(f"{where}, it ends with: {said}")
     raise NoScript(f"{where}, the case does not show the bug")
@@ -190,10 +223,13 @@ def _needed(code: str) -> tuple[list[str], list[str]]:
     )
 
 
-def attempt(path: Path) -> tuple[int | None, str]:
+def attempt(
+    path: Path, timeout_s: float = _TIMEOUT_S, progress: Callable[[str], object] = lambda text: None
+) -> tuple[int | None, str]:
     """Run a script. Return its exit status (None after a timeout), and its verdict or else its last line.
 
-    A status of 1 without a verdict comes from a crash of Python, and is returned as 2.
+    A status of 1 without a verdict comes from a crash of Python, and is returned as 2. `progress` gets a
+    text such as "3 of 30 s" twice a second.
     """
     with tempfile.TemporaryFile() as output:
         process = subprocess.Popen(
@@ -203,10 +239,13 @@ def attempt(path: Path) -> tuple[int | None, str]:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
+        began = time.monotonic()
+        status = None
         try:
-            status = process.wait(3 * LONGEST_S)
-        except subprocess.TimeoutExpired:
-            status = None
+            while status is None and (waited_s := time.monotonic() - began) < timeout_s:
+                progress(f"{waited_s:.0f} of {timeout_s:.0f} s")
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    status = process.wait(0.5)
         finally:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)  # also subprocesses of the server
