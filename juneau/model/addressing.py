@@ -35,6 +35,8 @@ the address of the service `ntp` in the client's Subnet.
 _CLUSTER_DNS: Final = 10
 METADATA: Final = tuple(map(IPv4Network, ("169.254.0.0/16", "100.100.100.200", "168.63.129.16")))
 """Link-local addresses, and the other addresses of clouds' metadata services, which serve credentials."""
+PUBLIC_CAS: Final = "{public_cas}"
+"""The placeholder for the public CAs in the text of a `PodFile`."""
 
 
 class PodFile(NamedTuple):
@@ -45,7 +47,11 @@ class PodFile(NamedTuple):
     hides what the image has there.
     """
     text: str
-    """The content of the file, in which `{address}` stands for the service's address."""
+    """The content of the file, in which `{address}` stands for the service's address.
+
+    `{public_cas}` stands for the certificates of the public CAs, in PEM. Variables such as SSL_CERT_FILE
+    replace the CAs that a program trusts, so a file with your own CA must contain the public ones too.
+    """
 
 
 class InstalledService(NamedTuple):

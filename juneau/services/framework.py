@@ -263,8 +263,8 @@ class VirtualService:
     pod_file: PodFile | None = None
     """A file that Pods need to find the service. Every new Pod gets it.
 
-    Import `PodFile` from `juneau.model.addressing`. Its text may contain `{address}`. The file's volume is
-    mounted over the whole directory.
+    Its text may contain `{address}` and `{public_cas}`. The file's volume is mounted over the whole
+    directory.
     """
     pod_env: Mapping[str, str] = MappingProxyType({})
     """Environment variables for every new Pod. In a value, `{address}` stands for the service's address, and

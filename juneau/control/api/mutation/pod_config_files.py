@@ -10,11 +10,21 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Final
 
-from juneau.control.api.cluster_settings import Installation
+from juneau.control.api.cluster_settings import INIT_IMAGE, Installation
 from juneau.control.api.resources import Container, PodSpec, Volume, VolumeMount
+from juneau.model.addressing import PUBLIC_CAS
 
 WRITER: Final = "juneau-files"
 """The name of the init container that writes the files. The names of its volumes append a number to it."""
+_IMAGE_WITH_CAS: Final = "alpine:3.22"
+"""It replaces the default init image if a file needs the public CAs, which busybox lacks."""
+_PRINT_PUBLIC_CAS: Final = (
+    "{ cat /etc/ssl/certs/ca-certificates.crt 2>/dev/null"  # Debian, Ubuntu and Alpine
+    " || cat /etc/pki/tls/certs/ca-bundle.crt 2>/dev/null"  # Fedora and RHEL
+    " || { echo 'juneau: this image has no /etc/ssl/certs/ca-certificates.crt, which a service of the Subnet"
+    " needs (set the chart value initImage to an image with the public CAs)' >&2; exit 1; }; echo; }"
+)
+"""Without the public CAs the Pod does not start, because its programs would trust no public server."""
 _RESTRICTED: Final = {
     "runAsUser": 65534,
     "runAsGroup": 65534,
@@ -59,12 +69,14 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     for path, text in files.items():
         directory, _, name = path.rpartition("/")
         volume = volumes.setdefault(directory, f"{WRITER}-{len(volumes)}")
-        commands.append(f"printf %s {shlex.quote(text)} > {shlex.quote(f'/{volume}/{name}')}")
+        commands.append(f"{_print_command(text)} > {shlex.quote(f'/{volume}/{name}')}")
     first = [_with_mounts(each, volumes) for each in spec.init_containers if each is not writer]
     if files:  # other webhooks may have changed an earlier writer, for example its image
         writer = (writer or init_container(WRITER, spec, installation)).model_copy(
             update={"command": ["sh", "-c", " && ".join(commands)]}
         )
+        if writer.image == INIT_IMAGE and any(PUBLIC_CAS in text for text in files.values()):
+            writer = writer.model_copy(update={"image": _IMAGE_WITH_CAS})
         first.insert(0, _with_mounts(writer, {f"/{volume}": volume for volume in volumes.values()}))
     have = {each.name for each in spec.volumes}
     kept = [each for each in spec.volumes if not is_ours(each) or each.name in volumes.values()]
@@ -73,6 +85,18 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     return spec.model_copy(
         update={"init_containers": first, "containers": containers, "volumes": kept + added}
     )
+
+
+def _print_command(text: str) -> str:
+    """Return a shell command that prints a file's text.
+
+    The public CAs come from the init container's image. Their 200 kB would be too long for an argument of
+    `sh`, and would be stored with every Pod.
+    """
+    parts = [f"printf %s {shlex.quote(part)}" for part in text.split(PUBLIC_CAS)]
+    if len(parts) == 1:
+        return parts[0]
+    return "{ " + f" && {_PRINT_PUBLIC_CAS} && ".join(parts) + "; }"
 
 
 def init_container(name: str, spec: PodSpec, installation: Installation) -> Container:
