@@ -12,6 +12,7 @@ class OriginKind(StrEnum):
     CLUSTER_ZONE = "ClusterZone"
     REVERSE_ZONE = "ReverseZone"
     PRIVATE_ZONE = "DNSZone"
+    ALIAS = "Alias"
     UPSTREAM = "Upstream"
     NOT_ALLOWED = "NotAllowed"
     NO_UPSTREAM = "NoUpstream"

@@ -269,8 +269,10 @@ class SimulatedCluster(Cluster):
 
 
 @contextmanager
-def world(*items: Item, **installation: Any) -> Iterator[SimulatedCluster]:
-    services = (InstalledService("dns", 2, settings=DnsSettings),)
+def world(
+    *items: Item, services: Sequence[InstalledService] = (), **installation: Any
+) -> Iterator[SimulatedCluster]:
+    services = (InstalledService("dns", 2, settings=DnsSettings), *services)
     with asyncio.Runner() as runner, fake_kernel() as maps:
         made = SimulatedCluster(runner, maps, Installation(services=services, **installation))
         addresses = {

@@ -34,3 +34,20 @@ def test_they_are_added_and_kept_when_the_manifest_is_applied_again_with_other_s
     assert after["no_proxy"] == after["NO_PROXY"] == f"{before['no_proxy']},10.80.0.9,169.254.200.1"
     assert keep_additions(objects, written, plain, EXTENDED).spec == plain.spec
     assert keep_additions(objects, written, extended, PLAIN).spec == extended.spec
+
+
+def test_dns_aliases_are_added_and_kept_when_the_manifest_is_applied_again_without_them():
+    def objects_with(dns):
+        settings = f"{{virtualServices: {{proxy: {{enabled: true, allow: [a.example]}}, dns: {dns}}}}}"
+        objects = Objects()
+        for each in manifest_reader.parse("---\n".join([vpc("blue", settings), subnet("a", "blue")])):
+            objects.put(each.resource)
+        return objects
+
+    [written] = (
+        each.resource for each in manifest_reader.parse(pod("p", "a", spec="{containers: [{name: web}]}"))
+    )
+    made = mutate_pod(objects_with("{aliases: {API.example.com.: broker}}"), written, EXTENDED)
+    env = {each.name: each.value for each in made.spec.containers[0].env}
+    assert env["no_proxy"].endswith(",api.example.com")
+    assert keep_additions(objects_with("{}"), written, made, EXTENDED).spec == made.spec

@@ -128,6 +128,8 @@ def _about_servers(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
         return f"kubectl juneau dns cache --node {pod.spec.node_name} shows whether a server does not reply"
     if origin.kind == OriginKind.NOT_ALLOWED:
         return f"add it to allow in {settings}"
+    if origin.kind == OriginKind.ALIAS:
+        return f"enable the service, or remove the name from aliases in {settings}"
     if origin.kind == OriginKind.NO_UPSTREAM:  # servers in `upstreams` would open all outside names
         return f"name servers in {settings}, in a forward rule for this name"
     if origin.kind == OriginKind.UPSTREAM:

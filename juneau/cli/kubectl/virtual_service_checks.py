@@ -9,8 +9,10 @@ from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED
 from juneau.control.api.conversion.recorded_addresses import record_of
-from juneau.control.api.resources import CoreCondition, Pod, Subnet
+from juneau.control.api.resources import CoreCondition, DNSZone, Pod, Subnet, Vpc, VpcEndpoint
 from juneau.control.api.resources.core import PACKAGE_CONDITION
+from juneau.model.dns_aliases import aliases_of
+from juneau.model.domain_patterns import patterns_matching
 
 _NAMED: Final = 3
 """The most node names in one line of the report on package versions. Further nodes are only counted."""
@@ -24,6 +26,37 @@ def settings(subnet: Subnet) -> Iterator[Finding]:
     problem = subnet.status.condition(SERVICES_CONFIGURED)
     if problem:
         yield Finding(problem.message, "correct spec.virtualServices, or install a version that accepts it")
+
+
+def dns_aliases(cluster: Cluster, subnet: Subnet) -> Iterator[Finding]:
+    """Yield a finding for each DNS alias that does not lead Pods of this Subnet to its service."""
+    vpc = cluster.get(Vpc, subnet.spec.vpc)
+    if vpc is None or not subnet.status.is_true("Ready"):  # its status does not list the services yet
+        return
+
+    running = {each.name for each in subnet.status.services}
+    for name, service in aliases_of(vpc.spec.virtual_services, subnet.spec.virtual_services).items():
+        owner = _private_owner(cluster, vpc, name)
+        if owner is not None:
+            cause = f"{owner} hides the DNS alias {name} of {vpc}, so Pods do not reach service {service}"
+            yield Finding(cause, f"remove the alias, or change {owner} so that it does not cover this name")
+        elif service not in running:
+            yield Finding(
+                f"the DNS alias {name} gets SERVFAIL in {subnet},"
+                f" because service {service} does not run there",
+                "install the service and enable it in spec.virtualServices, or remove the alias",
+            )
+
+
+def _private_owner(cluster: Cluster, vpc: Vpc, name: str) -> DNSZone | VpcEndpoint | None:
+    """Return a DNSZone or a VpcEndpoint that answers the name. Both take precedence over an alias."""
+    for pattern in patterns_matching(name):
+        for endpoint in cluster.objects.named(VpcEndpoint, vpc.name, pattern):
+            if endpoint.status.is_true("ServiceAccepted"):
+                return endpoint
+        for zone in cluster.objects.named(DNSZone, vpc.name, pattern.removeprefix("*.")):
+            return zone
+    return None
 
 
 def stopped(subnet: Subnet, target: str) -> list[Finding]:

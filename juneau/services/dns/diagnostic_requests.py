@@ -201,7 +201,13 @@ class Inspector:
         return DnsOrigin(kind, _SOURCES[kind])
 
     def _server(self, query: Query, caller: QuerySender, events: Counter[str], rcode: int) -> DnsOrigin:
-        """Return which upstream server answered a forwarded query, or why none did."""
+        """Return what answered a name that is not local: an alias or an upstream server, or why none did."""
+        service = caller.settings.aliased_services.get(query.qname)
+        if service:
+            text = f"alias of service {service}"
+            if caller.subnet.address_of(service) is None:
+                text = f"none: {text}, which does not run in Subnet {caller.subnet.name}"
+            return DnsOrigin(OriginKind.ALIAS, text)
         if events["dns.denied"]:
             return DnsOrigin(OriginKind.NOT_ALLOWED, "denied: the name is not in virtualServices.dns.allow")
         source = self._resolver.source(query.qname, caller)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from juneau.model.cluster import ClusterView, Vpc, VpcEndpoint
 from juneau.model.dns_answer_source import OriginKind
-from juneau.services.dns.cluster_zone import Zone
+from juneau.services.dns.cluster_zone import Node, Zone, answer_from, soa_of
 from juneau.services.dns.message import Answer, Rcode, Record, Type
 from juneau.services.dns.private_reverse_zones import answer_reverse
 from juneau.services.dns.private_zones import PrivateNames
@@ -67,6 +67,20 @@ class LocalNames:
         if answer:
             return OriginKind.PRIVATE_ZONE, answer
         return None
+
+    def of_aliased_service(
+        self, name: bytes, qtype: int, address: IPv4Address | None, chain: tuple[Record, ...]
+    ) -> Answer:
+        """Return the answer for a name of the setting `aliases`. `address` is that of its service, or None if
+        the service does not run in the client's Subnet. `chain` has the CNAME records that led to the name.
+        """
+        if address is None:
+            # With the real address, the client would bypass the service that the operator has chosen.
+            return Answer(Rcode.SERVFAIL)
+        ttl = self.zone.ttl
+        node: Node = {Type.A: [Record(name, Type.A, ttl, address.packed)]}
+        answer = answer_from(node, name, qtype, soa_of(name, self.zone.serial, ttl))
+        return answer._replace(answers=chain + answer.answers)
 
     def endpoint_of(self, name: bytes, vpc: Vpc) -> VpcEndpoint | None:
         """Return the VpcEndpoint that has the name, even if it is not accepted, or None. A wildcard counts

@@ -5,7 +5,8 @@ are repeats, so they are answered from three caches: the kernel's, which BPF ser
 complete answers by the bytes of the query; and the forwarder's cache of upstream replies.
 
 `Resolver._decide` has the order of the decisions, for clients and for the kernel's cache alike: invalid
-queries, local names (in the order of `LocalNames.find`), the allowlist, cached replies, upstream servers.
+queries, local names (in the order of `LocalNames.find`), aliases of services, the allowlist, cached replies,
+upstream servers.
 
 A *tenant* is a Subnet of a VPC. The optional *allowlist* has the outside names that its Pods may resolve. A
 *grant* is a BPF map entry that allows egress to an address to which an allowed name has resolved.
@@ -167,14 +168,15 @@ class FromPod(Protocol):
 
 
 class _Policy:
-    """A Subnet's DNS settings, with plain copies of what each query reads: whether there is an allowlist, a
-    forward rule or a query log. The attributes of `DnsSettings` are slow to read.
+    """A Subnet's DNS settings, with plain copies of what each query reads: whether there is an allowlist, an
+    alias, a forward rule or a query log. The attributes of `DnsSettings` are slow to read.
     """
 
-    __slots__ = ("has_allowlist", "has_rules", "query_log", "settings", "source")
+    __slots__ = ("has_aliases", "has_allowlist", "has_rules", "query_log", "settings", "source")
 
     def __init__(self, settings: DnsSettings, source: UpstreamConfig) -> None:
         self.settings = settings
+        self.has_aliases = bool(settings.aliases)
         self.has_allowlist = settings.has_allowlist
         self.has_rules = bool(settings.forward)
         self.query_log = settings.query_log
@@ -469,6 +471,9 @@ class Resolver:
         else:
             name = found.target
             aliases = found.records
+        if caller.policy.has_aliases and name in caller.settings.aliased_services:
+            address = caller.subnet.address_of(caller.settings.aliased_services[name])
+            return self.local.of_aliased_service(name, query.qtype, address, aliases)
         if not self.allows(name, caller):
             if is_asked:
                 self._report_denial(name, caller, via, count)

@@ -13,7 +13,8 @@ from typing import Annotated, ClassVar, NamedTuple, TypeAlias
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, WithJsonSchema
 
 from juneau.model.cluster import CLUSTER_DOMAIN
-from juneau.model.domain_patterns import parse_pattern, patterns_matching
+from juneau.model.dns_aliases import MOST_ALIASES
+from juneau.model.domain_patterns import parse_name, parse_pattern, patterns_matching
 from juneau.model.list_limits import DNS_UPSTREAMS
 from juneau.model.virtual_service_settings import ServiceSettings, SettingsPart
 from juneau.services.dns import names
@@ -24,6 +25,7 @@ _PLAIN = re.compile(rf"({_OCTET}(?:\.{_OCTET}){{3}})(?::([1-9][0-9]{{0,3}}|[1-5]
 """A pattern for most IPv4 servers, with an optional port. A match saves `ip_address`, which takes several
 times as long.
 """
+_SERVICE_NAME = re.compile("[a-z0-9_-]{1,63}")
 
 
 class Upstream(NamedTuple):
@@ -98,6 +100,29 @@ def _pattern(text: str) -> str:
 PatternText: TypeAlias = Annotated[str, AfterValidator(_pattern)]
 
 
+def _aliases(given: dict[str, str]) -> dict[str, str]:
+    """Return the aliases with their names in lower case and without a final dot."""
+    aliases = {}
+    for text, service in given.items():
+        try:
+            name = parse_name(text)
+        except ValueError:
+            raise ValueError(
+                f"{text!r:.80}: allowed a name such as example.com, in ASCII, without a wildcard or a port"
+            ) from None
+        if name in aliases:
+            raise ValueError(f"{name} is listed twice")
+        if not _SERVICE_NAME.fullmatch(service):
+            raise ValueError(f"{name}: allowed the name of a service, such as broker, not {service!r:.80}")
+        aliases[name] = service
+    return aliases
+
+
+ServiceAliases: TypeAlias = Annotated[
+    dict[str, str], Field(max_length=MOST_ALIASES), AfterValidator(_aliases)
+]
+
+
 class ForwardRule(SettingsPart):
     domain: Annotated[bytes, PlainValidator(_domain), WithJsonSchema({"type": "string"})]
     """The rule is for this domain and all names below it."""
@@ -119,6 +144,9 @@ class DnsSettings(ServiceSettings):
     NXDOMAIN, and are not forwarded. Default: all names."""
     allow_from_gateways: bool = False
     """Pods may resolve only the names in allowedDomains of the Vpc's NATGateways, and those in `allow`."""
+    aliases: ServiceAliases = Field(default={})
+    """Outside names that resolve to the address of a service, such as `api.example.com: credential-proxy`.
+    An alias applies to exactly that name. Where its service does not run, the name gets SERVFAIL."""
     cache_seconds: Annotated[int, Field(ge=0, le=86_400)] = 3600
     """Longest time that a reply of an upstream server is cached."""
     negative_cache_seconds: Annotated[int, Field(ge=0, le=86_400)] = 300
@@ -140,6 +168,11 @@ class DnsSettings(ServiceSettings):
     def rules(self) -> Mapping[bytes, tuple[Upstream, ...]]:
         """The servers of `forward`, by domain."""
         return {rule.domain: rule.upstreams for rule in self.forward}
+
+    @cached_property
+    def aliased_services(self) -> Mapping[bytes, str]:
+        """The services of `aliases`, by the name in wire form."""
+        return {names.encode(name): service for name, service in self.aliases.items()}
 
     @property
     def has_allowlist(self) -> bool:

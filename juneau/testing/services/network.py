@@ -22,6 +22,7 @@ from uuid import UUID
 
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Item, Pod, Subnet, Vpc
+from juneau.model.dns_aliases import aliases_of
 from juneau.model.link_local_service_addresses import parse_addresses
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
@@ -80,7 +81,8 @@ class ServiceNetwork(Network):
     only logged. `options` are the arguments of `Network`.
 
     Pods reach a service by its name. For a program without a class, that is the name of its function or file,
-    or `app` for an application object. Only services reach the hosts that `host` adds.
+    or `app` for an application object. Only services reach the hosts that `host` adds. With the setting
+    `{"dns": {"aliases": {NAME: SERVICE}}}` of a VPC, its Pods also reach SERVICE as NAME.
 
     `net.node` is named `node`, and `net.nodes` has all nodes. Each is a host for links and faults, with its
     own `state_dir` and `metrics`. If a node crashes, its state directory survives, and its Pods and the other
@@ -366,9 +368,8 @@ class ServiceNetwork(Network):
         settings=…))`.
         """
         for item in items:
-            unknown = set(item.settings) - self._services_known if isinstance(item, Vpc | Subnet) else ()
-            if unknown:
-                raise Misuse(f"settings of {item.name}: no service {', '.join(sorted(unknown))} runs here")
+            if isinstance(item, Vpc | Subnet):
+                self._check_settings(item)
             if isinstance(item, Vpc):
                 self._last_vpc_id = max(self._last_vpc_id, item.vpc_id)
             elif isinstance(item, Subnet):
@@ -377,6 +378,15 @@ class ServiceNetwork(Network):
             for node in self.nodes.values():
                 node._view.put(version)
         self._update()
+
+    def _check_settings(self, item: Vpc | Subnet) -> None:
+        unknown = set(item.settings) - self._services_known
+        if "dns" in unknown and set(item.settings["dns"]) == {"aliases"}:
+            # Lookups are simulated, so aliases work without the DNS service, which would check them.
+            unknown.remove("dns")
+            _check_aliases(item)
+        if unknown:
+            raise Misuse(f"settings of {item.name}: no service {', '.join(sorted(unknown))} runs here")
 
     def _next_version(self, vpc: Vpc) -> Vpc:
         """Return `vpc` as it is to be stored, and remove a different VPC of the same name.
@@ -477,17 +487,23 @@ class ServiceNetwork(Network):
             raise ServiceError(errors)
 
     def _name_services(self, node: Node) -> None:
-        """Let the name of each service resolve where it has an address, also while it starts or has
-        failed.
+        """Let the name and the DNS aliases of each service resolve where it has an address, also while it
+        starts or has failed.
         """
         for subnet in self.view.subnets.values():
             vpc = self.view.vpcs.get(subnet.vpc)
             if vpc is not None and vpc.vpc_id in node._emptied_vpcs:  # other nodes may have Pods there
                 continue
+            resolver = self._names_of[subnet.name]
+            addresses = {}
             for service, hosted in node._services._services.items():
                 ip = members.address_of(hosted.service, subnet) if subnet.name in hosted.vpcs else None
+                addresses[service] = () if ip is None else (int(ip),)
                 for name in (service, f"{service}.{addressing.SERVICES_LABEL}.{self.view.domain}"):
-                    self._names_of[subnet.name].put(name, () if ip is None else (int(ip),))
+                    resolver.put(name, addresses[service])
+
+            aliases = aliases_of(vpc.settings if vpc else {}, subnet.settings)
+            resolver.aliases = {name: addresses.get(service, ()) for name, service in aliases.items()}
 
     def _stack(self, vpc_id: int) -> AsyncStack:
         """Return the first node's stack for a VPC."""
@@ -589,6 +605,17 @@ class ServiceNetwork(Network):
                 log.removeFilter(self._errors)
             with self._undo:
                 super().close()
+
+
+def _check_aliases(item: Vpc | Subnet) -> None:
+    # Imported here, because only tests with settings need pydantic.
+    from juneau.model.virtual_service_settings import InvalidSettings, read
+    from juneau.services.dns.settings import DnsSettings
+
+    try:
+        read(DnsSettings, item.settings["dns"])
+    except InvalidSettings as error:
+        raise Misuse(f"settings of {item.name}: dns.{error}") from None
 
 
 class _PodHost(Host):

@@ -138,10 +138,11 @@ class DnsCluster:
         self.events: Counter[str] = Counter()
         self.now = 1000.0
         settings = {"upstreams": (), "finds_loops": False} | settings
+        self.settings_reader = SettingsReader("dns", DnsSettings, lambda: self.view)
         self.resolver = Resolver(
             ResolverSettings(**settings),
             lambda: self.view,
-            SettingsReader("dns", DnsSettings, lambda: self.view).of,
+            self.settings_reader.of,
             clock=lambda: self.now,
             rng=random.Random(1),
         )

@@ -10,6 +10,7 @@ from typing import Final
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Service
+from juneau.model.dns_aliases import aliases_of
 from juneau.node.features.causes import Cause, Reason, explain_domain_denial, explain_service_failure
 from juneau.services.dns import names
 from juneau.services.dns.local_names import LocalNames
@@ -30,6 +31,8 @@ class NameResolver:
         self._pod = pod
         self._vpc = view.vpcs[pod.vpc]
         self._local = LocalNames(view, domain=view.domain, ttl=0, serial=0, rng=Random())
+        self._subnet = view.subnets[pod.subnet]
+        self._service_aliases = aliases_of(self._vpc.settings, self._subnet.settings)
 
     def resolve(self, name: str) -> IPv4Address | Cause:
         """Return the name's address, or why it has none. Raises ValueError if it is not a valid DNS name."""
@@ -56,8 +59,7 @@ class NameResolver:
 
     def _answer(self, name: str) -> Answer | None:
         """Return the resolver's own answer to an A query, or None if it would forward the query upstream."""
-        server = self._view.subnets[self._pod.subnet].dns
-        found = self._local.find(names.encode(name), Type.A, self._vpc, server)
+        found = self._local.find(names.encode(name), Type.A, self._vpc, self._subnet.dns)
         return found[1] if found else None
 
     def _address(self, name: str) -> IPv4Address | Cause | None:
@@ -67,6 +69,8 @@ class NameResolver:
         target = name
         for _ in range(_MOST_ALIASES):
             answer = self._answer(target)
+            if answer is None and target in self._service_aliases:
+                return self._address_of_aliased_service(target)
             if answer is None or not answer.answers:
                 if target == name:
                     return None
@@ -76,6 +80,16 @@ class NameResolver:
                 return IPv4Address(answer.answers[0].data)
             target = names.text(answer.answers[0].data).rstrip(".")
         return Cause(f"{name} has too long a CNAME chain", "correct the Services of type ExternalName")
+
+    def _address_of_aliased_service(self, name: str) -> IPv4Address | Cause:
+        service = self._service_aliases[name]
+        address = self._subnet.address_of(service)
+        if address is None:
+            text = (
+                f"{name} is an alias of service {service}, which does not run in Subnet {self._subnet.name}"
+            )
+            return Cause(text, "enable the service in spec.virtualServices, or remove the alias")
+        return address
 
     def _why_not(self, written: str) -> Cause:
         name = written.rstrip(".")
@@ -110,7 +124,7 @@ class NameResolver:
             return Cause(f"{name} has no address", "check its spelling")
 
         # Only an upstream server could know the name.
-        denied = explain_domain_denial.of_name(view, view.subnets[self._pod.subnet], name, self._port)
+        denied = explain_domain_denial.of_name(view, self._subnet, name, self._port)
         return denied or Cause(f"no Service, VpcEndpoint or DNSZone has the name {name}", _ASK)
 
     def _labels(self, full: str) -> list[str]:

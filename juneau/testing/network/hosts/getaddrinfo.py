@@ -82,6 +82,8 @@ class Resolver:
         """
         self._ips: dict[str, tuple[int, ...]] = {"localhost": (LOOPBACK_IPV6, LOOPBACK_IP)}
         self._rotating: set[str] = set()
+        self.aliases: dict[str, tuple[int, ...]] = {}
+        """Further names, in lower case. If a name has no address here, its lookup fails as after SERVFAIL."""
 
     # Records
 
@@ -279,6 +281,12 @@ class Resolver:
             ips = self._ips.get(name, ())
             if ips and name in self._rotating:
                 self._ips[name] = (*ips[1:], ips[0])
+            if not ips and name in self.aliases:
+                ips = self.aliases[name]
+                if not ips:
+                    raise _gaierror(
+                        socket.EAI_AGAIN, f"{name} is an alias of a service that does not run here"
+                    )
         if not ips:
             known = ", ".join(sorted(self._ips))
             raise socket.gaierror(
