@@ -6,6 +6,7 @@ seed, the same ones are lost, delayed, duplicated or corrupted.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
@@ -83,6 +84,10 @@ class SimulatedWire:
         """The name of each endpoint's node, by the endpoint's name, for the endpoints that are on a node. It
         decides which addresses they reach of those that `add_address` has limited to one node.
         """
+        self.most_pieces = 0
+        """The most pieces into which the impairment `split` cuts one packet, or 0 for no limit. With a limit,
+        the pieces of a large packet are larger than `split`.
+        """
         self._seed = seed
         self._endpoints: dict[str, _Endpoint] = {}
         self._owner: dict[tuple[str, int, str], str] = {}
@@ -156,12 +161,16 @@ class SimulatedWire:
             return
         direction = self._direction(source, target, "ipv6" if is_ipv6(ip) else "ipv4")
         impairment = direction.impairment or self.impairment
-        if impairment.split:
-            pieces = _split(packet, impairment.split)
-            for piece in pieces:
-                self.send(source, piece.to_bytes())
-            if pieces:
-                return
+        pieces = _split(packet, impairment.split, self.most_pieces) if impairment.split else []
+        for piece in pieces:
+            self._transmit(direction, source, target, piece.to_bytes(), None)
+        if not pieces:
+            self._transmit(direction, source, target, packet, partial)
+
+    def _transmit(
+        self, direction: _Direction, source: str, target: str, packet: bytes, partial: TxPacket | None
+    ) -> None:
+        impairment = direction.impairment or self.impairment
         fate = direction.fate(impairment, len(packet), self.clock.now)
         if fate != "delivered":
             self._record(source, target, packet, fate)
@@ -214,9 +223,10 @@ class SimulatedWire:
             self.log.append(Trace(self.clock.now, source, target, packet, fate))
 
 
-def _split(packet: bytes, size: int) -> list[TxPacket]:
+def _split(packet: bytes, size: int, most_pieces: int) -> list[TxPacket]:
     """Cut an IP packet with a TCP segment into complete packets with up to `size` bytes of data each. Return
-    [] if it has no more data than that, or is not TCP.
+    [] if it has no more data than that, or is not TCP. Unless `most_pieces` is 0, raise `size` as far as
+    that limit needs.
     """
     try:
         tcp = decode(packet).tcp
@@ -224,4 +234,6 @@ def _split(packet: bytes, size: int) -> list[TxPacket]:
         return []
     if tcp is None or len(tcp.payload) <= size:
         return []
+    if most_pieces:
+        size = max(size, math.ceil(len(tcp.payload) / most_pieces))
     return segment(TxPacket("", packet[: -len(tcp.payload)], (tcp.payload,), gso_size=size))

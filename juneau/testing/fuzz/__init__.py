@@ -6,8 +6,8 @@
     def test_client():
         fuzz(main, tcp=80, calls=calls)
 
-`session` may be a Hypothesis strategy, and `ServerMachine` is the base of a state machine.
-See docs/tools/fuzz-a-server.md.
+`session` may be a Hypothesis strategy, and `NetworkMachine` and `ServerMachine` are the bases of state
+machines. See docs/tools/fuzz-a-server.md.
 
 To read the code, start with `search`, which drives the others: `cases` makes variations of the session, `run`
 performs one on a fresh server, and `checks` judges the outcome.
@@ -30,6 +30,7 @@ from hypothesis.strategies import SearchStrategy
 
 from juneau.services.load import ServiceReference
 from juneau.testing.conversation import Conversation
+from juneau.testing.fuzz.async_rules.machine import NetworkMachine, initialize, invariant, rule
 from juneau.testing.fuzz.checks import CHECKS
 from juneau.testing.fuzz.clients.checks import KINDS
 from juneau.testing.fuzz.clients.driver import CallFault
@@ -71,6 +72,7 @@ __all__ = [
     "Connection",
     "Finding",
     "FuzzError",
+    "NetworkMachine",
     "Options",
     "OtherVpc",
     "RacingClient",
@@ -78,7 +80,10 @@ __all__ = [
     "ServerMachine",
     "check_tenants",
     "fuzz",
+    "initialize",
+    "invariant",
     "replay",
+    "rule",
 ]
 
 

@@ -30,7 +30,14 @@ from juneau.testing.fuzz import checks, process
 from juneau.testing.fuzz.exceptions import Raised
 from juneau.testing.fuzz.ids import id_of
 from juneau.testing.fuzz.machine_run import Answer, Command, MachineRun
-from juneau.testing.fuzz.options import accepted_in, check_call_runs, check_outside_network, checks_to_skip
+from juneau.testing.fuzz.options import (
+    accepted_in,
+    check_call_runs,
+    check_outside_network,
+    check_steps_run,
+    checks_to_skip,
+    faults_of,
+)
 from juneau.testing.fuzz.outcome import Outcome
 from juneau.testing.fuzz.problems import Problem, fatal_problems, problem_of, problem_of_leak
 from juneau.testing.fuzz.recording import start_server
@@ -177,8 +184,9 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
     not hang. At the end of an example, it must have left nothing behind, and must serve the next client.
 
     The class attributes `server`, `tcp`, `tls`, `skip`, `strict` and `accept` are the arguments of `fuzz`.
-    The server must use TCP, and rules and overrides cannot be async. `@settings` works on the class;
-    `__init__`, `teardown` and the start of the server do not count against the deadline.
+    The server must use TCP, and rules and overrides cannot be async; `NetworkMachine` allows both.
+    `@settings` works on the class; `__init__`, `teardown` and the start of the server do not count against
+    the deadline.
 
     After each command, the machine checks for uncaught `exceptions` and `hangs`. At the end of an example, it
     closes the connections, and checks for logged `exceptions`, `leaks` and the `next-client`. That client
@@ -223,12 +231,8 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
         kind = type(self)
         if kind.server is None:
             raise FuzzError(f"{kind.__name__}: it has no server (set the class attribute `server`)")
-        faults = {kind.faults} if isinstance(kind.faults, str) else set(kind.faults)
-        unknown = faults - set(FAULTS)
-        if unknown:
-            raise FuzzError(
-                f"{kind.__name__}: no fault is named {min(unknown)!r} (faults: {', '.join(FAULTS)})"
-            )
+        faults_of(kind, FAULTS)
+        check_steps_run(kind)
         for name in ("setup_network", "on_connect", "teardown"):
             check_call_runs(f"{kind.__name__}.{name}", getattr(kind, name))
         self.now = 0.0
@@ -377,7 +381,9 @@ class ServerMachine(RuleBasedStateMachine, metaclass=_ClosedIfInitFails):
                 target = Target(server, kind.tcp, False, None, None, self.setup_network, context)
                 self._targets[kind] = start_server(target, tls=bool(kind.tls))[0]
         if self._targets[kind].udp:
-            raise FuzzError(f"{kind.__name__}: a ServerMachine needs a TCP server")
+            raise FuzzError(
+                f"{kind.__name__}: a ServerMachine needs a TCP server (for UDP, use NetworkMachine)"
+            )
         return replace(self._targets[kind], setup=self.setup_network)
 
     def _start(self) -> None:

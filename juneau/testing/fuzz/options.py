@@ -1,12 +1,16 @@
-"""Checks the options that `fuzz` and `ServerMachine` share."""
+"""Checks the options that `fuzz` and the state machines share."""
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import inspect
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
+
+from hypothesis.errors import InvalidDefinition
+from hypothesis.stateful import initialize
 
 from juneau.testing.fuzz.checks import CHECKS
 from juneau.testing.fuzz.ids import Accepted
@@ -32,6 +36,54 @@ def check_call_runs(role: str, function: object, *, is_awaited: bool = False) ->
         raise FuzzError(f"{role}: a generator would never run (remove its `yield`)")
     if inspect.iscoroutinefunction(function) and not is_awaited:
         raise FuzzError(f"{role}: it is called outside the event loop, so it cannot be async")
+
+
+def faults_of(machine: Any, known: Collection[str]) -> Collection[str]:
+    """Return the names in the attribute `faults` of a machine's class. Raise FuzzError for an unknown one."""
+    names = {machine.faults} if isinstance(machine.faults, str) else set(machine.faults)
+    unknown = names - set(known)
+    if unknown:
+        raise FuzzError(
+            f"{machine.__name__}: no fault is named {min(unknown)!r} (faults: {', '.join(known)})"
+        )
+    return names
+
+
+@functools.cache
+def steps_of(machine: type) -> dict[str, Callable[..., Any]]:
+    """Return the rules and invariants of a machine's class, by name."""
+    methods = inspect.getmembers(machine, inspect.isfunction)
+    return {name: method for name, method in methods if _has_stateful_decorator(method)}
+
+
+@functools.cache
+def check_steps_run(machine: type) -> None:
+    """Raise FuzzError for an async rule or invariant. Hypothesis would never await it, and the test would
+    pass.
+    """
+    for name, method in steps_of(machine).items():
+        # A decorator of the user's own, below those of Hypothesis, may run an async function itself.
+        called = inspect.unwrap(method, stop=lambda each: not _has_stateful_decorator(each))
+        if inspect.iscoroutinefunction(called):
+            raise FuzzError(
+                f"{machine.__name__}.{name}: a ServerMachine cannot await it (remove `async`, or derive the"
+                " class from NetworkMachine, whose rules may be async)"
+            )
+
+
+def _has_stateful_decorator(function: Callable[..., Any]) -> bool:
+    """Return whether `function` has the decorator `rule`, `initialize`, `invariant` or `precondition`.
+
+    Hypothesis' markers for them are private. But `initialize` refuses exactly these functions, and leaves
+    others unchanged.
+    """
+    if not hasattr(function, "__wrapped__"):  # each of these decorators returns a wrapper
+        return False
+    try:
+        initialize()(function)
+    except InvalidDefinition:
+        return True
+    return False
 
 
 def checks_to_skip(given: Collection[str]) -> set[str]:

@@ -36,7 +36,7 @@ from juneau.testing.fuzz.probes import CONNECTION, Overflow, Resource
 from juneau.testing.fuzz.session import Recorder, Steps
 from juneau.testing.fuzz.short_sends import shortened_sends
 from juneau.testing.fuzz.sources import Profiler
-from juneau.testing.fuzz.target import FuzzError, Target, Testbed, call
+from juneau.testing.fuzz.target import OTHER_DATE, FuzzError, Target, Testbed, call, patch_process
 from juneau.testing.network import Host, Livelock, Schedule, Split
 from juneau.testing.network.scheduler.loop import running_boot
 from juneau.testing.strategies import Abort, Close, ResumeReading, Send, Shutdown, StopReading
@@ -174,10 +174,11 @@ class Run:
         process.preload(given.preload)
         self.watchdog = process.Watchdog(given.hang_s, self._on_hang)
         try:
+            patch_process()  # for good, because this process ends with the run
             self.bed = Testbed(
                 self.target,
                 given.seed,
-                other_date=given.other_date,
+                date=OTHER_DATE if given.other_date else None,
                 capture=given.capture,
                 renames_vpc=given.renames_vpc,
             )

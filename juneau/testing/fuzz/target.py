@@ -9,12 +9,14 @@ import os
 import signal
 import ssl
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import KIB, Limits
 from juneau.netstack.types import LOOPBACK_IPV6, Link, Misuse, format_ip, is_ipv6, is_loopback
@@ -28,6 +30,7 @@ from juneau.testing.fuzz.report import Report
 from juneau.testing.fuzz.vpcs import Vpcs
 from juneau.testing.network import Host, Network
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
+from juneau.testing.network.scheduler.host_crash_cleanup import discard_loop
 from juneau.testing.network.scheduler.loop import running_boot
 from juneau.testing.services import ServiceNetwork
 from juneau.testing.wire import Impairment
@@ -154,14 +157,8 @@ async def call(function: Callable[..., Any], *args: Any) -> Any:
     """
     if inspect.iscoroutinefunction(function):
         return await function(*args)
-    result = await asyncio.to_thread(_as_main_thread, function, *args)
+    result = await asyncio.to_thread(function, *args)
     return await result if inspect.isawaitable(result) else result
-
-
-def _as_main_thread(function: Callable[..., Any], *args: Any) -> Any:
-    if not args:  # a server may call `get_event_loop`
-        asyncio.set_event_loop(asyncio.new_event_loop())
-    return function(*args)
 
 
 class _ServiceNetwork(ServiceNetwork):
@@ -189,16 +186,35 @@ class _EntropyPerHost(Random):
         return self._of_host[name].randbytes(n)
 
 
+def patch_process() -> ExitStack:
+    """Patch this process as the server of a `Testbed` needs it. Closing the result undoes the patches."""
+    undo = prepare(os.environ.get(STATE_VARIABLE), patches_sockets=False)
+    for name in ("signal", "siginterrupt", "alarm"):  # they fail in a thread, or stop the watchdog
+        patch = AttributePatch(signal, name, lambda real: lambda *args: signal.SIG_DFL)
+        patch.apply()
+        undo.callback(patch.undo)
+    return undo
+
+
 class Testbed:
-    """A network with the server. It changes the process for good, so create it only in a forked one."""
+    """A network with the server. Create it and run it only while `patch_process` is in effect."""
 
     host: Host
     vpcs: Vpcs | None = None
     """The VPCs, if the server is a service."""
+    _loop_of_thread: asyncio.AbstractEventLoop | None = None
 
     def __init__(
-        self, target: Target, seed: int, *, other_date: bool, capture: Path | None, renames_vpc: bool = False
+        self,
+        target: Target,
+        seed: int,
+        *,
+        date: datetime | None,
+        capture: Path | None,
+        renames_vpc: bool = False,
+        first_vpc: str = "",
     ) -> None:
+        """`first_vpc` is a name for a service's first VPC, in place of the usual one."""
         self.port = target.port or 0
         self.udp = target.udp
         self._target = target
@@ -209,7 +225,7 @@ class Testbed:
             "limits": Limits(rcv_buffer=SOCKET_BUFFER),
             "capture": capture,
             "kernel_sockets": "error",
-            "date": OTHER_DATE if other_date else None,
+            "date": date,
         }
         if isinstance(target.server, RealAddress):
             options["date"] = datetime.now(UTC)
@@ -221,14 +237,31 @@ class Testbed:
         net.wire.impairment = LINK
         net.entropy = _EntropyPerHost(seed)
         net.loop.set_exception_handler(None)
-        prepare(os.environ.get(STATE_VARIABLE), patches_sockets=False)
-        for name in ("signal", "siginterrupt", "alarm"):  # they fail in a thread, or stop the watchdog
-            setattr(signal, name, lambda *args: signal.SIG_DFL)
+        try:
+            self._add_server(renames_vpc, first_vpc)
+        except BaseException:
+            with suppress(Exception):  # it must not hide why the server does not start
+                self.close()
+            raise
+
+    def close(self) -> None:
+        """Stop the server and the network. A forked process need not call this."""
+        try:
+            self.net.close()
+        finally:
+            if self._loop_of_thread is not None and not self._loop_of_thread.is_closed():
+                discard_loop(self._loop_of_thread)
+
+    def _add_server(self, renames_vpc: bool, first_vpc: str) -> None:
+        net = self.net
+        target = self._target
         if target.setup is not None:
             target.setup(net)
         if isinstance(net, ServiceNetwork):
             service = target.server
             settings = {service.name: {"enabled": True}} if service.settings_class else {}
+            if first_vpc and not net.view.vpcs:
+                net.vpc(first_vpc, settings=settings)
             address_of = functools.partial(members.address_of, service)
             self.vpcs = Vpcs(net, settings, address_of, self._listens_in, START_S, renames_first=renames_vpc)
             self.host = net.node
@@ -270,6 +303,10 @@ class Testbed:
         if self.vpcs is not None:
             return self.vpcs.net.pod(vpc or self.vpcs.first.name, name=name)
         return self._on_loopback(name, format_ip(LOOPBACK_IP + self._clients))
+
+    def address_for(self, client: Host) -> str:
+        """Return the address at which the host `client` reaches the server."""
+        return self.vpcs.address_in(client.vpc) if self.vpcs is not None and client.vpc else self.address
 
     def beside_server(self) -> tuple[Host, str]:
         """Return the host and the address on which to run a relay between a fuzzed client and the server.
@@ -326,6 +363,10 @@ class Testbed:
 
         An application must run in the thread of its factory, as sqlite demands.
         """
+        self._loop_of_thread = asyncio.new_event_loop()
+        asyncio.set_event_loop(
+            self._loop_of_thread
+        )  # as in a main thread, a server may call `get_event_loop`
         result = self._target.server()
         if interface_of(result) is not None:
             return asyncio.run(serve_app(result, self.port or None))

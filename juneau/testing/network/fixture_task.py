@@ -50,6 +50,7 @@ class FixtureTask:
 
     def run(self, step: Callable[[], Awaitable[Any]]) -> Any:
         """Run the network until the task has awaited `step()`. Return its result."""
+        __tracebackhide__ = True
         network = self._network
         try:
             network._check_run(self._host)
@@ -109,6 +110,7 @@ class FixtureTask:
             self._task = None
 
     async def _serve(self, boot: Boot) -> None:
+        __tracebackhide__ = True
         OUTLASTS_RUN.set(False)
         task = asyncio.current_task()
         steps = self._steps

@@ -158,7 +158,7 @@ def test_a_strategy_that_raises_during_the_search_ends_it_with_a_report():
 
 @pytest.mark.soak
 def test_the_manuals_strategy_finds_its_bug_with_the_command(tmp_path):
-    store, strategy, line, shown = map(manual, ["def handle", "def sessions", "juneau fuzz", "OverflowError"])
+    store, strategy, line, shown = map(manual, ["def handle", "def sessions", "--strategy", "OverflowError"])
     (tmp_path / "store.py").write_text(store)
     (tmp_path / "test_store.py").write_text(strategy)
     command = (

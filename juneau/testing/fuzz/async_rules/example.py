@@ -1,0 +1,267 @@
+"""The network of one example of a `NetworkMachine`, which is in the test's own process.
+
+The network runs only during a *step*: a rule, an invariant, `__init__` or `teardown`. All patches of the
+standard library end with each step, so Hypothesis draws and shrinks in an unchanged process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+import logging
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from hypothesis.errors import HypothesisException, StopTest
+
+from juneau.base.attribute_patch import AttributePatch
+from juneau.netstack.types import SECOND
+from juneau.testing.fuzz.async_rules.faults import Faults
+from juneau.testing.fuzz.exceptions import summarize
+from juneau.testing.fuzz.run import FLIGHT_S
+from juneau.testing.fuzz.target import Target, Testbed, patch_process
+from juneau.testing.network import Host, OutOfTime, Stuck
+from juneau.testing.network.fixture_task import FixtureTask
+from juneau.testing.network.hosts.capture import CaptureLog, Recording
+from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, TaskOwner, running_boot
+from juneau.testing.services import LOGS
+
+
+class Example:
+    def __init__(
+        self,
+        name: str,
+        target: Target,
+        vpcs: Sequence[str],
+        *,
+        date: datetime | None,
+        may_raise: type[BaseException] | tuple[type[BaseException], ...],
+        timeout_s: float,
+    ) -> None:
+        """Start the server, and add the hosts of its clients. `name` is that of the machine's class."""
+        self._name = name
+        self._may_raise = may_raise
+        self._timeout_s = timeout_s
+        self._has_started = False
+        self._is_in_step = False
+        self.clients: list[Host] = []
+        """The hosts on which rules run. The first is the default."""
+        self.pods: dict[str, Host] = {}
+        """The Pod on which rules run in each VPC, by the VPC's name."""
+
+        with patch_process():
+            self.bed = Testbed(target, 0, date=date, capture=None, first_vpc=vpcs[0] if vpcs else "")
+        self.net = self.bed.net
+        self.net.loop.uncaught.report = self._on_uncaught
+        self._packets = self._record_packets()
+        try:
+            with self._patched():
+                self.net.complete(self._start_server(vpcs), on=self.net.host("fuzzer", "192.0.2.1"))
+                self.clients = self._add_clients(vpcs)
+        except BaseException:
+            self.close(has_failed=True)
+            raise
+
+        self._has_started = True
+        self.faults = Faults(self.bed, self.clients)
+        # All async steps share one task, because a task group must end in the task that began it.
+        self._task = FixtureTask(self.clients[0], name, {})
+
+    def _record_packets(self) -> Recording:
+        if not isinstance(self.net._capture, Recording):  # juneau's pytest plugin may record already
+            self.net._capture = Recording()
+            self.net.wire.log = CaptureLog(self.net.capture_packet)
+        return self.net._capture
+
+    async def _start_server(self, vpcs: Sequence[str]) -> None:
+        # The exception of a server's task then counts at once, and not only when the task is destroyed.
+        OUTLASTS_RUN.set(True)
+        await self.bed.start()
+        for name in vpcs:
+            assert self.bed.vpcs is not None
+            await self.bed.vpcs.add(name)
+
+    def _add_clients(self, vpcs: Sequence[str]) -> list[Host]:
+        if self.bed.vpcs is None:
+            return [self.bed.add_client()]
+
+        net = self.bed.vpcs.net
+        of_setup = [host for host in net.hosts.values() if host.vpc]
+        for name in vpcs or [self.bed.vpcs.first.name]:
+            pod = next((host for host in of_setup if host.vpc == name), None)
+            self.pods[name] = pod or net.pod(name, namespace=name if vpcs else "default")
+        return list(dict.fromkeys([*self.pods.values(), *of_setup]))
+
+    # Steps
+
+    def run_step(
+        self, name: str, step: Callable[[], Any], *, has_faults: bool = False, waits_s: float = 0
+    ) -> Any:
+        """Call `step` on the first client's host, await it if it is async, and return its result.
+
+        With `has_faults`, the planned faults apply to it. `waits_s` is added to its time limit.
+        """
+        __tracebackhide__ = True
+        if self._is_in_step:  # one rule calls another
+            return step() if self.net.loop.is_running() else self._awaited(step())
+
+        try:
+            return self._run_on_host(name, step, has_faults, self._timeout_s + waits_s)
+        except (HypothesisException, StopTest, KeyboardInterrupt):  # no failure of the example, as `assume`
+            raise
+        except BaseException as error:
+            self._add_capture(error)
+            raise
+
+    def wait(self, seconds: float) -> None:
+        """Let virtual time pass, as a step of its own."""
+        __tracebackhide__ = True
+        self.run_step("let_time_pass", lambda: asyncio.sleep(seconds), waits_s=seconds)
+
+    def _run_on_host(self, name: str, step: Callable[[], Any], has_faults: bool, limit_s: float) -> Any:
+        __tracebackhide__ = True
+        faults = self.faults.during_rule() if has_faults else contextlib.nullcontext(False)
+        self._is_in_step = True
+        try:
+            with self._patched(), self.net.entered(self.clients[0]):
+                try:
+                    with faults as may_be_held_up, self._time_limit(name, limit_s):
+                        result = self._awaited(step())
+                except (HypothesisException, Stuck):
+                    raise
+                except Exception:
+                    # A server may close the connection before it raises the exception that is the cause.
+                    self._task.run(lambda: asyncio.sleep(FLIGHT_S))
+                    raise
+                self._task.run(lambda: self._let_server_react(may_be_held_up))
+        finally:
+            self._is_in_step = False
+        return result
+
+    def _awaited(self, returned: Any) -> Any:
+        """Return `returned`, or its result if it is a coroutine. That runs on the caller's host."""
+        __tracebackhide__ = True
+        boot = CURRENT_BOOT.get()
+
+        async def on_callers_host() -> Any:
+            __tracebackhide__ = True
+            with running_on(boot):
+                return await returned
+
+        return self._task.run(on_callers_host) if inspect.iscoroutine(returned) else returned
+
+    async def _let_server_react(self, may_be_held_up: bool) -> None:
+        """Let the packets of a step arrive, so that the server's exception fails the step that causes it."""
+        if may_be_held_up:
+            await self.faults.wait_for_delivery()
+        await asyncio.sleep(FLIGHT_S)
+
+    @contextlib.contextmanager
+    def _time_limit(self, name: str, limit_s: float) -> Iterator[None]:
+        __tracebackhide__ = True
+        deadline = self.net.clock.now + round(limit_s * SECOND)
+        try:
+            with self.net._deadline(limit_s):
+                yield
+            # A blocking client gets OutOfTime from its socket, and may take it for a timeout of its own.
+            if self.net.clock.now >= deadline:
+                raise OutOfTime(self.net.loop.parked(), self.net.now)
+        except Exception as error:
+            step = f"{self._name}.{name}"
+            if self.net.clock.now >= deadline:
+                error.add_note(f"{step} has not finished in {limit_s:g} virtual seconds (timeout_s).")
+            elif isinstance(error, Stuck):
+                error.add_note(f"{step} can never finish.")
+            raise
+
+    def close(self, *, has_failed: bool) -> None:
+        """Stop the server. Raise its exception, unless that would hide why the example has failed."""
+        __tracebackhide__ = True
+        try:
+            with self._patched():
+                if self._has_started:
+                    self._task.close()
+                self.bed.close()
+        except Exception as error:
+            if not has_failed:
+                self._add_capture(error)
+                raise
+
+    def _add_capture(self, error: BaseException) -> None:
+        # Hypothesis tells failures apart by class and line, and runs the smallest example of each one last.
+        # That example thus overwrites the captures of the larger ones.
+        *_, (frame, line) = traceback.walk_tb(error.__traceback__)
+        place = f"{Path(frame.f_code.co_filename).stem}-{line}"
+        path = _directory() / f"{self._name}-{type(error).__name__}-{place}.pcapng"
+        self._packets.save(path)
+        error.add_note(f"Packets: {path}")
+
+    # Exceptions
+
+    @contextlib.contextmanager
+    def _patched(self) -> Iterator[None]:
+        def observed(real: Callable[..., Any]) -> Callable[..., Any]:
+            return lambda logger, record: self._on_log(logger, record) and real(logger, record)
+
+        # A handler of ours would miss the records of loggers that do not propagate, such as uvicorn's.
+        patch = AttributePatch(logging.Logger, "filter", observed)
+        with patch_process() as undo:
+            patch.apply()
+            undo.callback(patch.undo)
+            yield
+
+    def _on_log(self, logger: logging.Logger, record: logging.LogRecord) -> bool:
+        """Fail the example if the record shows that a request handler has crashed, because web servers catch
+        and log that. Return whether the record is to be logged.
+
+        An exception that fails the example is not logged, or shrinking would log it hundreds of times.
+        """
+        boot = running_boot()
+        error = record.exc_info[1] if isinstance(record.exc_info, tuple) else sys.exception()
+        if boot is None or not boot.alive or boot.host.network is not self.net:
+            return True
+        if error is None or record.levelno < logging.ERROR:
+            return True
+
+        if logger in LOGS:  # `ServiceNetwork` fails the run for each record that reaches these loggers
+            return not self._is_allowed(error)
+
+        # What asyncio logs has passed `_on_uncaught` already, or is a future of an earlier example that the
+        # garbage collector destroys now.
+        if record.exc_info and logger.name != "asyncio" and boot.host not in self.clients:
+            raised = summarize(error, is_uncaught=False)
+            if raised.is_defect and not raised.is_caught_by_user:
+                self._on_uncaught(error, boot)
+        return error is not self.net._failure
+
+    def _on_uncaught(self, error: BaseException, boot: Any) -> None:
+        if not self._is_allowed(error):
+            error.add_note(f"Uncaught on the host {boot.host.name}, at {self.net.now:.6f} virtual seconds.")
+            self.net.fail(error)
+
+    def _is_allowed(self, error: BaseException) -> bool:
+        """Return whether `error` is expected, such as a lost connection. None is while the server starts."""
+        return self._has_started and (isinstance(error, self._may_raise) or summarize(error).is_expected)
+
+
+@contextlib.contextmanager
+def running_on(boot: TaskOwner | None) -> Iterator[None]:
+    """Run the block on the host with this `Boot`, to which its new sockets and tasks then belong."""
+    before = CURRENT_BOOT.get()
+    CURRENT_BOOT.set(boot)
+    try:
+        yield
+    finally:
+        CURRENT_BOOT.set(before)
+
+
+@functools.cache
+def _directory() -> Path:
+    return Path(tempfile.mkdtemp(prefix="juneau-fuzz-"))

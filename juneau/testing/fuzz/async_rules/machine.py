@@ -1,0 +1,351 @@
+"""The class `NetworkMachine`, and the decorators for its rules and invariants."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import math
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
+from datetime import datetime
+from typing import Any, ClassVar, Final, TypeAlias
+
+import hypothesis
+from hypothesis import stateful
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine
+
+from juneau.testing.fuzz.async_rules.example import Example, running_on
+from juneau.testing.fuzz.async_rules.faults import OUTAGE_S
+from juneau.testing.fuzz.machine_run import LOSS_S
+from juneau.testing.fuzz.options import check_call_runs, check_outside_network, faults_of, steps_of
+from juneau.testing.fuzz.run import PATIENCE_S
+from juneau.testing.fuzz.target import FuzzError, Target, load_for_tenants, load_server
+from juneau.testing.network import Host, Network
+from juneau.testing.network.scheduler.loop import running_boot
+
+_DIRECTIONS: Final = st.sampled_from(["request", "reply"])
+_FAULTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
+    "split": ("split_segments", {"size": st.integers(1, 64)}),
+    "loss": ("lose_packets", {"direction": _DIRECTIONS}),
+    "delay": ("delay_packets", {"ms": st.sampled_from([1, 10, 100])}),
+    "pause": ("let_time_pass", {}),  # it draws from the class's `pauses_s`
+    "reset": ("reset_connections", {"after_packets": st.integers(0, 12)}),
+    "outage": ("begin_outage", {"direction": _DIRECTIONS}),
+}
+"""The method of each fault, and the strategies for its arguments."""
+_TCP_FAULTS: Final = "split", "loss", "delay", "pause"
+"""The default faults, which break no connection."""
+_UDP_FAULTS: Final = "delay", "pause"
+"""The default faults for a UDP server. UDP repeats no lost datagram, so a model would have to expect loss."""
+_FAULT_RULE: Final = "_rule_of_fault_"
+"""The prefix of the class attributes in which Hypothesis finds the built-in rules."""
+_END_S: Final = 1.0
+"""The virtual seconds that the server gets after `teardown`, in which it may fail on a closed connection."""
+
+_Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+
+def rule(**arguments: Any) -> _Decorator:
+    """Hypothesis' `rule` for a `NetworkMachine`. The method runs on a simulated host, and may be async."""
+    return _on_host(stateful.rule(**arguments), has_faults=True)
+
+
+def initialize(**arguments: Any) -> _Decorator:
+    """Hypothesis' `initialize` for a `NetworkMachine`. The method runs on a simulated host, and may be
+    async.
+    """
+    return _on_host(stateful.initialize(**arguments), has_faults=False)
+
+
+def invariant(*, check_during_init: bool = False) -> _Decorator:
+    """Hypothesis' `invariant` for a `NetworkMachine`. The method runs on a simulated host, and may be async.
+    It gets no faults.
+    """
+    return _on_host(stateful.invariant(check_during_init=check_during_init), has_faults=False)
+
+
+def _on_host(of_hypothesis: _Decorator, *, has_faults: bool) -> _Decorator:
+    def decorate(method: Callable[..., Any]) -> Callable[..., Any]:
+        check_call_runs(method.__qualname__, inspect.unwrap(method), is_awaited=True)
+
+        @functools.wraps(method)
+        def run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+            __tracebackhide__ = True
+            step = functools.partial(method, self, *args, **kwargs)
+            if isinstance(self, NetworkMachine):
+                return self._example.run_step(method.__name__, step, has_faults=has_faults)
+            if inspect.iscoroutinefunction(inspect.unwrap(method)):
+                raise FuzzError(f"{method.__qualname__}: it is async (derive the class from NetworkMachine)")
+            return step()
+
+        run.runs_on_host = True  # type: ignore[attr-defined]
+        return of_hypothesis(run)
+
+    return decorate
+
+
+class _StartsServer(stateful.StateMachineMeta):
+    """A metaclass that starts the server before `__init__`, and then runs `__init__` on a simulated host."""
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        machine: Any = cls.__new__(cls, *args, **kwargs)  # type: ignore[arg-type]
+        example = machine._example = machine._start_example()
+        try:
+            example.run_step("__init__", functools.partial(machine.__init__, *args, **kwargs))
+        except BaseException:  # Hypothesis calls no `teardown` then
+            example.close(has_failed=True)
+            raise
+        # An override of `teardown` may be async, and need not call `super().teardown()`.
+        machine.teardown = machine._end_example
+        return machine
+
+
+class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
+    """The base of a state machine that tests a server with a real client library, or tests that client.
+
+    Subclass it, set `server`, and write rules with `rule`, `initialize` and `invariant` of this module. They
+    may be async or blocking, and run on a simulated host, as do `__init__` and `teardown`. Connect to
+    `address` and `port`. Built-in rules add faults of the network.
+
+    Each example gets a new network, and starts the server again. An example also fails if the server or a
+    client's background task does not catch an exception, or if a rule can never finish. The error then has a
+    note with the path of a packet capture. The server is in the test's own process, so its global variables
+    outlast an example: reset them in `setup_network`.
+    """
+
+    server: ClassVar[Any] = None
+    """The server, as for `fuzz`: a handler, a function that starts a server, or whatever `juneau serve`
+    takes.
+    """
+    tcp: ClassVar[int | None] = None
+    """The server's TCP port. Without `tcp` and `udp`, the only port on which the server listens is used."""
+    udp: ClassVar[int | None] = None
+    """The server's UDP port."""
+    vpcs: ClassVar[Sequence[str]] = ()
+    """The names of the VPCs in which the server runs as a service; see `on`. They have the same addresses
+    and settings, and each has a Pod in the namespace of its name, unless `setup_network` creates others.
+    """
+    faults: ClassVar[Collection[str] | None] = None
+    """The names of the built-in rules to use. The default is "split", "loss", "delay" and "pause", and for a
+    UDP server the last two. The model must expect failed calls if you add "reset" or "outage".
+    """
+    pauses_s: ClassVar[Sequence[float]] = 0.1, 7, 61
+    """The virtual seconds that the fault "pause" chooses from."""
+    timeout_s: ClassVar[float] = PATIENCE_S
+    """The virtual seconds after which a rule counts as one that can never finish."""
+    may_raise: ClassVar[type[BaseException] | tuple[type[BaseException], ...]] = ()
+    """The classes of uncaught exceptions that fail no example, besides lost connections and timeouts."""
+    date: ClassVar[datetime | None] = None
+    """The hosts' wall clock at the start of each example, as for `Network`."""
+
+    _example: Example
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        cls.TestCase.setUp = _drop_default_deadline  # type: ignore[method-assign,assignment]
+
+    # For subclasses
+
+    @property
+    def network(self) -> Network:
+        """The network of this example. For a service, it is a `ServiceNetwork`."""
+        return self._example.net
+
+    @property
+    def address(self) -> str:
+        """The server's IP address, as the host on which the rule is running reaches it."""
+        boot = running_boot()
+        return self._example.bed.address_for(self._example.clients[0] if boot is None else boot.host)
+
+    @property
+    def port(self) -> int:
+        """The server's port."""
+        return self._example.bed.port
+
+    @property
+    def now(self) -> float:
+        """The virtual time, in seconds."""
+        return self._example.net.now
+
+    @property
+    def breaks(self) -> int:
+        """How often the faults "reset" and "outage" have occurred in this example."""
+        return self._example.faults.breaks
+
+    @contextlib.contextmanager
+    def on(self, where: str | Host) -> Iterator[Host]:
+        """Run the `with` block on the Pod of the VPC named `where`, or on the host `where`. Yield that host.
+
+        Otherwise rules run in the first of `vpcs`. A client may reconnect during any call, so make all calls
+        of one client on the same host.
+        """
+        example = self._example
+        host = where if isinstance(where, Host) else example.pods.get(where)
+        if host is None:
+            raise FuzzError(f"on {where!r}: no such VPC (add it to {type(self).__name__}.vpcs)")
+        example.faults.add_client(host)
+        with running_on(host.boot):
+            yield host
+
+    def setup_network(self, network: Any) -> None:
+        """Do nothing. Override this to reset the server's global variables, or to add what the server needs
+        to `network`. It runs in each example before the server starts, and before `__init__`.
+        """
+
+    def teardown(self) -> Any:
+        """Do nothing. Override this to close your clients. The override may be async."""
+
+    # The faults. `_add_fault_rules` makes a rule of each one that the subclass uses.
+
+    def split_segments(self, size: int) -> None:
+        """During the next rule, let TCP data arrive in pieces of `size` bytes. A large packet gets larger
+        pieces, so that it has at most 256.
+        """
+        self._example.faults.plan_split(size)
+
+    def lose_packets(self, direction: str) -> None:
+        """For the first 0.1 s of the next rule, lose the packets to the server ("request") or from it
+        ("reply"). TCP repeats data after 0.2 s, and a SYN after 1 s.
+        """
+        self._example.faults.plan_loss(direction, LOSS_S)
+
+    def delay_packets(self, ms: int) -> None:
+        """During the next rule, delay each packet by `ms` milliseconds."""
+        self._example.faults.plan_delay(ms)
+
+    def let_time_pass(self, seconds: float) -> None:
+        """Let virtual time pass, while the server and the clients' background tasks keep running."""
+        __tracebackhide__ = True
+        self._example.wait(seconds)
+
+    def reset_connections(self, after_packets: int) -> None:
+        """Reset all connections to the server at both ends, once the clients have sent and received
+        `after_packets` packets in the next rule. With 0, reset them now.
+        """
+        __tracebackhide__ = True
+        if after_packets:
+            self._example.faults.plan_reset(after_packets)
+        else:
+            self._example.run_step("reset_connections", self._example.faults.reset_connections)
+
+    def begin_outage(self, direction: str) -> None:
+        """Lose the packets to the server ("request") or from it ("reply") until the next rule has ended, as
+        by a client's timeout, but for at most 61 s.
+        """
+        self._example.faults.plan_loss(direction, OUTAGE_S)
+
+    # The start and the end of an example
+
+    def _start_example(self) -> Example:
+        __tracebackhide__ = True
+        kind = type(self)
+        _check_definition(kind)
+        check_outside_network()
+        given = None if kind.faults is None else faults_of(kind, _FAULTS)
+
+        def start(server: Any) -> Example:
+            __tracebackhide__ = True
+            target = Target(
+                server, kind.tcp or kind.udp, bool(kind.udp), None, None, self.setup_network, None
+            )
+            return Example(
+                kind.__name__,
+                target,
+                kind.vpcs,
+                date=kind.date,
+                may_raise=kind.may_raise,
+                timeout_s=kind.timeout_s,
+            )
+
+        # The server is loaded for each example, so that a service is a new object.
+        server = (load_for_tenants if kind.vpcs else load_server)(kind.server, kind.tcp, kind.udp)
+        try:
+            example = start(server)
+        except Exception as error:
+            if not inspect.iscoroutinefunction(server):
+                raise
+            try:  # as in `fuzz`, the function may need what only a service has, such as its VPC
+                example = start(load_server(server, None, None, as_service=True))
+            except Exception:  # noqa: BLE001 (the first error is the more likely cause)
+                raise error from error.__cause__
+
+        default = _UDP_FAULTS if example.bed.udp else _TCP_FAULTS
+        _add_fault_rules(kind, frozenset(default if given is None else given))
+        return example
+
+    def _end_example(self) -> None:
+        __tracebackhide__ = True
+        example = self._example
+        if example.net.loop.is_closed():
+            return
+
+        has_failed = sys.exception() is not None
+        close_clients = functools.partial(type(self).teardown, self)
+        try:
+            if has_failed:
+                with contextlib.suppress(Exception):  # it must not hide why the example has failed
+                    example.run_step("teardown", close_clients)
+            else:
+                example.run_step("teardown", close_clients)
+                example.wait(_END_S)
+        except BaseException:
+            has_failed = True
+            raise
+        finally:
+            example.close(has_failed=has_failed)
+
+
+@functools.cache
+def _check_definition(kind: type[NetworkMachine]) -> None:
+    """Raise FuzzError for a mistake in a machine's class."""
+    name = kind.__name__
+    if kind.server is None:
+        raise FuzzError(f"{name}: it has no server (set the class attribute `server`)")
+    if kind.tcp and kind.udp:
+        raise FuzzError(f"{name}: it has both `tcp` and `udp` (set one; rules can still use all ports)")
+    if isinstance(kind.vpcs, str) or not all(isinstance(each, str) and each for each in kind.vpcs):
+        raise FuzzError(f'{name}.vpcs: {kind.vpcs!r} is no list of names (such as ["blue", "green"])')
+    if not kind.pauses_s or not all(0 < each < math.inf for each in (kind.timeout_s, *kind.pauses_s)):
+        raise FuzzError(f"{name}: `timeout_s` and `pauses_s` need finite numbers of seconds above 0")
+    check_call_runs(f"{name}.setup_network", kind.setup_network)
+    check_call_runs(f"{name}.teardown", kind.teardown, is_awaited=True)
+
+    for each, _ in _FAULTS.values():
+        if each in steps_of(kind) or inspect.iscoroutinefunction(getattr(kind, each)):
+            raise FuzzError(f"{name}.{each}: a built-in rule has this name (rename your method)")
+
+    for method_name, method in steps_of(kind).items():
+        if not method_name.startswith(_FAULT_RULE) and not hasattr(method, "runs_on_host"):
+            raise FuzzError(
+                f"{name}.{method_name}: with Hypothesis' own decorator, it would open its sockets on the real"
+                " network, or never be awaited (import rule, initialize and invariant from"
+                " juneau.testing.fuzz)"
+            )
+
+
+@functools.cache
+def _add_fault_rules(kind: type[NetworkMachine], faults: frozenset[str]) -> None:
+    """Give a machine's class a rule for each of `faults`.
+
+    A precondition would be the usual way to turn a rule off. But a rule that is always off makes Hypothesis
+    leave needless steps in the examples that it shrinks.
+    """
+    for fault, (name, arguments) in _FAULTS.items():
+        if fault == "pause":
+            arguments = {"seconds": st.sampled_from(kind.pauses_s)}
+        as_rule: _Decorator = stateful.rule(**arguments)
+        built_in = as_rule(getattr(kind, name)) if fault in faults else None
+        setattr(kind, _FAULT_RULE + fault, built_in)
+
+
+def _drop_default_deadline(test: Any) -> None:
+    """Turn off the deadline of a machine's `TestCase`, unless the user has chosen it.
+
+    A machine has no deadline by default, but `@settings(max_examples=…)` brings back that of 200 ms. Starting
+    the server and a few rules take longer on a busy machine, which says nothing about the server.
+    """
+    if test.settings.deadline == hypothesis.settings().deadline:
+        test.settings = hypothesis.settings(test.settings, deadline=None)

@@ -1,0 +1,30 @@
+"""Runs state machines for the tests of `NetworkMachine`."""
+
+import contextlib
+import re
+
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis.stateful import run_state_machine_as_test
+
+
+def smallest_failure(machine, **changes):
+    """Return the error and the steps of the smallest failing example, or None and [] if all pass."""
+    usual = {"phases": [Phase.generate, Phase.shrink], "max_examples": 100, "report_multiple_bugs": False}
+    try:
+        run_state_machine_as_test(
+            machine, settings=settings(suppress_health_check=list(HealthCheck), **usual | changes)
+        )
+    except Exception as error:  # noqa: BLE001 (the test looks at it)
+        notes = "\n".join(getattr(error, "__notes__", ()))
+        return error, re.findall(r"^(?:\w+ = )?state\.(?!teardown)(.*)", notes, re.MULTILINE)
+    return None, []
+
+
+@contextlib.contextmanager
+def example_of(kind):
+    """Yield a machine whose rules the test calls itself, and end it as Hypothesis does."""
+    machine = kind()
+    try:
+        yield machine
+    finally:
+        machine.teardown()

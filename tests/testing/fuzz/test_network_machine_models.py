@@ -1,0 +1,214 @@
+"""Whole models on a `NetworkMachine`: those of the guide, and redis-py on the example of a proxy."""
+
+import importlib
+import runpy
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import strategies as st
+
+from juneau.testing.fuzz import NetworkMachine, rule
+from tests.doc_blocks import ROOT, block
+from tests.testing.fuzz.models import smallest_failure
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+GUIDE = "docs/tools/fuzz-with-hypothesis.md"
+few_or_all_examples = pytest.mark.parametrize("examples", [5, pytest.param(100, marks=pytest.mark.soak)])
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """A function that saves a program as a module, and returns the guide's model that imports it."""
+
+    def load(marker, module, program):
+        (tmp_path / f"{module}.py").write_text(program)
+        (tmp_path / "model.py").write_text(block(GUIDE, marker, "python"))
+        importlib.invalidate_caches()
+        try:
+            names = runpy.run_path(str(tmp_path / "model.py"))
+        finally:
+            sys.modules.pop(module, None)
+        return names[f"{module.title()}Machine"]
+
+    monkeypatch.syspath_prepend(tmp_path)
+    return load
+
+
+def replaced(text, old, new):
+    assert text.count(old) == 1
+    return text.replace(old, new)
+
+
+def test_the_guide_begins_with_a_short_model():
+    first_block = (ROOT / GUIDE).read_text().partition("```python\n")[2].partition("```")[0]
+    assert first_block == block(GUIDE, "echo model", "python")
+    assert len(first_block.splitlines()) <= 30
+
+
+@few_or_all_examples
+def test_the_model_with_websockets_passes(load, examples):
+    pytest.importorskip("websockets")
+    machine = load("echo model", "echo", block(GUIDE, "echo server", "python"))
+    assert smallest_failure(machine, max_examples=examples) == (None, [])
+
+
+def test_the_model_of_a_client_finds_its_late_reply(load):
+    error, steps = smallest_failure(load("client model", "shout", block(GUIDE, "client", "python")))
+    assert isinstance(error, AssertionError)
+    assert [f"state.{step}" for step in steps] == block(GUIDE, "client finding", "text").splitlines()
+
+
+@few_or_all_examples
+def test_the_model_of_a_client_passes_after_the_fix(load, examples):
+    fixed = replaced(block(GUIDE, "client", "python"), "EOFError)", "EOFError, TimeoutError)")
+    assert smallest_failure(load("client model", "shout", fixed), max_examples=examples) == (None, [])
+
+
+@few_or_all_examples
+def test_the_model_of_a_udp_server_passes(load, examples):
+    machine = load("udp model", "adder", block(GUIDE, "udp server", "python"))
+    assert smallest_failure(machine, max_examples=examples) == (None, [])
+
+    lossy = type("Lossy", (machine,), {"faults": ["loss"]})  # its client repeats no request
+    assert smallest_failure(lossy)[1] == ["lose_packets(direction='request')", "ask(a=0, b=0)"]
+
+
+@pytest.mark.soak
+def test_the_command_finds_the_bug_of_the_udp_server(tmp_path):
+    (tmp_path / "adder.py").write_text(block(GUIDE, "udp server", "python"))
+    arguments = shlex.split(block(GUIDE, "udp command", "sh"))[1:]
+    command = sys.executable, "-m", "juneau.cli.main", *arguments, "--output=."
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode, "IndexError" in done.stdout) == (1, True), done.stdout + done.stderr
+
+
+# httpx, and a FastAPI service in two VPCs
+
+
+@pytest.fixture
+def tally():
+    pytest.importorskip("fastapi")
+    pytest.importorskip("httpx")
+    return (ROOT / "examples/tally-web/tally.py").read_text()
+
+
+@few_or_all_examples
+def test_the_model_of_two_vpcs_passes(load, tally, examples):
+    assert smallest_failure(load("vpcs model", "tally", tally), max_examples=examples) == (None, [])
+
+
+def test_the_model_of_two_vpcs_finds_a_leak_between_them(load, tally):
+    leaking = replaced(tally, "collections.Counter[str]()", "COUNTS") + "\nCOUNTS = collections.Counter()\n"
+    machine = load("vpcs model", "tally", leaking)
+    machine.setup_network = lambda self, network: machine.server.start.__globals__["COUNTS"].clear()
+    error, steps = smallest_failure(machine, stateful_step_count=10)
+    assert isinstance(error, AssertionError)
+    assert sorted(steps) == ["count(name='a', vpc='blue')", "count(name='a', vpc='green')"]
+
+
+# redis-py, the proxy of examples/cache, and a real Redis
+
+
+@pytest.fixture
+def redis_port(require):
+    require("" if shutil.which("redis-server") else "no redis-server")
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+
+    def is_listening():
+        with socket.socket() as sock:
+            return sock.connect_ex(("127.0.0.1", port)) == 0
+
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    for user in "blue", "green":
+        command += ["--user", user, "on", f">{user}-password", f"~{user}:*", "+@read", "+@write", "+hello"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            wait_until(is_listening)
+            yield port
+        finally:
+            server.terminate()
+
+
+def cache_machine(cache, redis_port):
+    redis = pytest.importorskip("redis")
+    importlib.import_module("redis.asyncio")
+    users = st.sampled_from(["blue", "green"])
+    names = st.sampled_from(["a", "b"])
+
+    class CacheMachine(NetworkMachine):
+        """Each tenant writes with a blocking client and reads with an async one, and only its own keys."""
+
+        server = cache["Cache"]
+        vpcs = "blue", "green"
+        date = datetime.now(UTC)
+
+        def setup_network(self, network):
+            with redis.Redis("127.0.0.1", redis_port) as admin:
+                admin.flushall()
+            network.real_server(cache["REDIS"][0], redis_port, port=6379, pace_s=0)
+            network.secrets |= {vpc: f"{vpc}-password".encode() for vpc in self.vpcs}
+
+        def __init__(self):
+            super().__init__()
+            self.writers = {vpc: redis.Redis(self.address) for vpc in self.vpcs}
+            self.readers = {vpc: redis.asyncio.Redis(host=self.address) for vpc in self.vpcs}
+            self.model = {}
+
+        @rule(vpc=users, name=names, value=st.binary(max_size=20))
+        def set(self, vpc, name, value):
+            with self.on(vpc):
+                assert self.writers[vpc].set(f"{vpc}:{name}", value)
+            self.model[vpc, name] = value
+
+        @rule(vpc=users, owner=users, name=names)
+        async def get(self, vpc, owner, name):
+            with self.on(vpc):
+                try:
+                    value = await self.readers[vpc].get(f"{owner}:{name}")
+                except redis.exceptions.NoPermissionError:
+                    value = "refused"
+            assert value == (self.model.get((vpc, name)) if vpc == owner else "refused")
+
+        async def teardown(self):
+            for vpc in self.vpcs:
+                self.writers[vpc].close()
+                await self.readers[vpc].aclose()
+
+    return CacheMachine
+
+
+@pytest.fixture
+def cache():
+    return runpy.run_path(str(ROOT / "examples/cache/cache.py"))
+
+
+@few_or_all_examples
+def test_a_model_with_redis_py_passes_on_the_proxy(cache, redis_port, examples):
+    assert smallest_failure(cache_machine(cache, redis_port), max_examples=examples) == (None, [])
+
+
+def test_a_model_with_redis_py_finds_a_proxy_that_keeps_its_first_user(cache, redis_port, monkeypatch):
+    module = cache["log_in"].__globals__
+    log_in = module["log_in"]
+    logins = []
+
+    def log_in_as_first(*login):
+        logins.append(login)
+        return log_in(*logins[0])
+
+    class Machine(cache_machine(cache, redis_port)):
+        def setup_network(self, network):
+            logins.clear()
+            super().setup_network(network)
+
+    monkeypatch.setitem(module, "log_in", log_in_as_first)
+    _, steps = smallest_failure(Machine, stateful_step_count=10)
+    assert len(steps) == 2
+    assert ["vpc='blue'" in step for step in steps] in ([True, False], [False, True])
