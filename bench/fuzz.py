@@ -1,6 +1,7 @@
 """Measure `juneau fuzz`: `python -m bench.fuzz`. It fails if a result is wrong.
 
 The fuzzer must find five public bugs, but not in the releases that fix them. It installs these with pip.
+The same goes for three bugs and the models of `bench.fuzz_models`.
 With `--depth`, it shows instead how many cases a second aiosmtpd gets, and which share of branches they take.
 """
 
@@ -65,6 +66,29 @@ BUGS: Final = {
         "aiohttp", "3.13.4", "3.14.0", "AssertionError at web_ws.py.*valid", "aiohttp", (_WEBSOCKET,)
     ),
     "slow WebSocket reader": Bug("uvicorn", "0.52.0", "0.52.1", "^buffers", "websockets", (_WEBSOCKET,)),
+}
+
+
+class ModelBug(NamedTuple):
+    package: str
+    broken: str
+    fixed: str
+    finding: str
+    """A regular expression for the error and the smallest example. The fixed release must have no error."""
+    machine: str
+    """The name of the class in `bench.fuzz_models`."""
+
+
+MODEL_BUGS: Final = {
+    "ping between compressed fragments": ModelBug(  # aiohttp#12988
+        "aiohttp", "3.14.1", "3.14.2", r"state\.echo\(.*pings=True", "PingsBetweenFragments"
+    ),
+    "ping before the first message": ModelBug(
+        "aiohttp", "3.14.3", "3.14.4", r"(?s)1002 \(protocol error\).*state\.echo\(", "PingsBetweenMessages"
+    ),
+    "paused connection in the pool": ModelBug(  # aiohttp#10169
+        "aiohttp", "3.11.10", "3.11.11", r"(?s)TimeoutError.*state\.request\(.*state\.request\(", "Downloads"
+    ),
 }
 _MAIL: Final = (
     *(r"ehlo c\r\n", r"mail FROM:<a@example.com> size=22\r\n", r"rcpt TO:<b@example.com>\r\n", r"data\r\n"),
@@ -188,13 +212,22 @@ def fuzz(server: str, messages: Iterable[str], first_path: Path, *flags: str, **
     return Said(re.findall(r"^\d+\. (.*)", said, re.MULTILINE), int(end[1].replace(",", "")), float(end[2]))
 
 
-def try_release(bug: Bug, version: str, libraries: Path) -> tuple[bool, Said]:
+def run_model(machine_name: str, first_path: Path) -> Said:
+    """`first_path`: where modules are looked up first."""
+    command = [sys.executable, "-P", "-m", "bench.fuzz_models", machine_name]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (first_path, ROOT)))}
+    said = Said(**json.loads(subprocess.check_output(command, env=environment)))
+    print(*said.findings, sep="\n", file=sys.stderr)
+    return said
+
+
+def try_release(bug: Bug | ModelBug, version: str, libraries: Path) -> tuple[bool, Said]:
     """Return whether the bug is found."""
     site = libraries / f"{bug.package}-{version}"
     if not site.exists():
         install = [sys.executable, "-m", "pip", "install", "-q", "--target", str(site)]
         subprocess.run([*install, f"{bug.package}=={version}"], check=True)
-    said = fuzz(bug.server, bug.messages, site)
+    said = fuzz(bug.server, bug.messages, site) if isinstance(bug, Bug) else run_model(bug.machine, site)
     return any(re.search(bug.finding, finding) for finding in said.findings), said
 
 
@@ -202,7 +235,7 @@ def find_bugs(names: Iterable[str], libraries: Path) -> bool:
     print("| bug | release | found | other findings | CPU time |\n|---|---|---|---|---|")
     is_right = True
     for name in names:
-        bug = BUGS[name]
+        bug = BUGS[name] if name in BUGS else MODEL_BUGS[name]
         for version in (bug.broken, bug.fixed):
             is_found, said = try_release(bug, version, libraries)
             cells = (
@@ -213,6 +246,8 @@ def find_bugs(names: Iterable[str], libraries: Path) -> bool:
             )
             print(f"| {' | '.join(map(str, cells))} | {said.cpu_s:.0f} s |", flush=True)
             is_right &= is_found == (version == bug.broken) and said.cpu_s <= LIMIT_S
+            if isinstance(bug, ModelBug) and version == bug.fixed:
+                is_right &= not said.findings
     return is_right
 
 
@@ -251,12 +286,12 @@ def measure_depth(checkouts: Iterable[Path]) -> None:
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--libraries", type=Path, default=Path("build/fuzz"), help="where to install them")
-    parser.add_argument("--bug", choices=BUGS, action="append", help="default: all")
+    parser.add_argument("--bug", choices=[*BUGS, *MODEL_BUGS], action="append", help="default: all")
     parser.add_argument("--depth", type=Path, nargs="*", metavar="CHECKOUT", help="other versions to compare")
     args = parser.parse_args(arguments)
     print(machine.line(machine.describe()))
     if args.depth is None:
-        return 0 if find_bugs(args.bug or BUGS, args.libraries.resolve()) else 1
+        return 0 if find_bugs(args.bug or [*BUGS, *MODEL_BUGS], args.libraries.resolve()) else 1
     measure_depth([*(path.resolve() for path in args.depth), ROOT])
     return 0
 
