@@ -239,7 +239,7 @@ def test_the_program_of_a_script_reaches_no_other_socket(tmp_path):
 
 @pytest.mark.slow
 def test_a_script_that_does_not_show_the_bug_is_removed(tmp_path, monkeypatch):
-    monkeypatch.setattr(assembly, "attempt", lambda path: (0, ""))
+    monkeypatch.setattr(assembly, "attempt", lambda path, *_: (0, ""))
     finding = finding_of(tmp_path)
     assert (finding.script, list(tmp_path.glob("reproduce*"))) == (None, [])
     assert "No script could be made: on kernel sockets, the case does not show the bug." in str(finding)
