@@ -134,6 +134,10 @@ ALWAYS = (
 """In the sample, however long they take, and also if nightly.txt has their file or folder."""
 
 ROWS = {
+    "lab/test_failed_starts.py::test_the_old_daemon_stays_ready_and_restores_its_mode": {
+        "disabled-optional-set key and port-SIGKILL",
+        "disabled-optional-sync maps-error",
+    },
     "lab/test_handover.py::test_a_broken_version_gets_no_packet": {"resolver-DNS does not resolve"},
     "lab/test_handover.py::test_the_node_serves_after_either_side_is_killed": {"asked-old", "locked-new"},
     "lab/test_noisy_neighbour.py::test_another_tenant_beside_the_worst_objects": {

@@ -75,6 +75,26 @@ def test_large_datagrams_of_pods_with_the_old_mtu_arrive(overlay):
                 assert receiver.recv(65535) == SECRET.ljust(size)
 
 
+def test_the_link_to_the_host_keeps_the_old_mtu_and_a_new_pod_gets_its_largest_packets(overlay):
+    def link():
+        return overlay.shell("one", "ip link show juneau0 up 2>/dev/null || true")
+
+    assert " mtu 1450 " in link()
+    overlay.shell("one", "ip link set juneau0 down")
+    assert " mtu 1450 " in wait_until(link)  # as the daemon has restored it
+    overlay.wait_for_paths()
+
+    overlay.shell("a", "ip link set eth0 mtu 1390")
+    with overlay.socket("servers") as server, overlay.socket("a") as pod:
+        server.bind(("", 7003))
+        pod.sendto(b"request", (SERVER, 7003))
+        _, client_address = server.recvfrom(99)
+        for size in (1362, 1363, 1422):
+            server.sendto(SECRET.ljust(size), client_address)
+            assert pod.recv(65535) == SECRET.ljust(size)
+    overlay.shell("a", "ip link set eth0 mtu 1450")
+
+
 def test_a_clear_frame_from_a_nodes_address_is_refused(overlay):
     check_clear_frame_is_refused(overlay, "one")
 
@@ -138,6 +158,7 @@ def test_nodes_with_a_reused_address_a_copied_key_or_junk_cut_nobody_off(overlay
     wait_until(lambda: overlay.claim("two").turn > highest_turn and overlay.seen_as("pods"))
     wait_until(lambda: overlay.without_handshake("one") == ["dead", "down", "junk", "nines"])
     assert "juneau_encryption_peers_without_handshake 4" in overlay.metrics("one")
+    assert "juneau_encryption_peers_with_handshake 2" in overlay.metrics("one")
 
     for name in others:
         overlay.call(overlay.store.delete(res.Node, name))

@@ -66,6 +66,15 @@ def check_clear_frames_arrive(overlay):
     overlay.wait_for_paths()
 
 
+def drop_errors_about_the_mtu(overlay):
+    """Many networks filter ICMP. An open connection then hangs if its path no longer takes a full segment."""
+    chain = (
+        "type filter hook output priority 0; icmp type destination-unreachable icmp code frag-needed drop;"
+    )
+    for node in NODES:
+        overlay.shell(node, f"nft 'table ip filtered {{ chain output {{ {chain} }}; }}'")
+
+
 def check_a_daemon_without_wireguard_leaves_the_node_to_the_old_one(overlay):
     old = overlay.daemons["three"]
     overlay.start_daemon("three", ROOT, *HANDOVER_FLAGS, "--encryption=required")
@@ -96,6 +105,7 @@ def test_encryption_is_turned_on_and_off_without_a_loss(tmp_path):
         # Node two has the latest release while node one gets `optional`.
         earlier_release.check_out(tmp_path / "earlier")
         overlay.replace_daemon("two", "disabled", tmp_path / "earlier")
+        drop_errors_about_the_mtu(overlay)
         connections = [stack.enter_context(overlay.connection(path))[0] for path in PATHS]
         stack.enter_context(nothing_lost(overlay))
 

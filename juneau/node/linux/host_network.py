@@ -28,6 +28,7 @@ from juneau.node.linux.nftables import Rules
 from juneau.node.linux.node_address_sets import NodeSets
 from juneau.node.linux.probe_routes import Target
 from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
+from juneau.node.linux.wireguard import host_link_mtu
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import HOST_LINK_ADDRESS
@@ -248,7 +249,7 @@ class HostNetwork:
 
     async def _reconnect(self) -> None:
         assert self._link is not None
-        mtu = self._plane.settings.mtu
+        mtu = host_link_mtu(self._plane.settings)
         self._link = await asyncio.to_thread(host_link.connect, self._link.ifname, self._netns, mtu)
         if self._wanted_nic is not None:
             self._wanted_nic = self._wanted_nic._replace(ifindex=self._link.ifindex, peer=self._link.peer)
