@@ -1,6 +1,7 @@
-"""docs/operate/encryption.md on a cluster under traffic: on, a rollout, off, and an uninstall."""
+"""docs/operate/encryption.md on a cluster under traffic: a failure, on, a rollout, off, and an uninstall."""
 
 import subprocess
+import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -10,9 +11,10 @@ from bench.peers.encrypted_nodes import kernel_has_wireguard, wireguard_go
 from juneau.node import CONTROL
 from juneau.node.linux.wireguard import Tunnel
 from juneau.packetplane import PlaneSettings
-from tests.doc_blocks import block
+from tests.doc_blocks import ROOT, block
 from tests.e2e import node_state, traffic
 from tests.e2e.doc_commands import follow
+from tests.e2e.earlier_release import list_objects
 from tests.e2e.faults import plugin
 from tests.waiting import wait_until, wait_until_gone
 
@@ -40,16 +42,42 @@ while link in select.select([link, sys.stdin], [], [])[0]:
         found.add(f"port {port}")
 print(*found, sep="\\n")
 """
+TAKE_PORT = """
+import socket, sys
+port = socket.socket(type=socket.SOCK_DGRAM)
+port.bind(("", 14790))
+print("started", flush=True)
+sys.stdin.read()
+"""
 
 
 @contextmanager
 def with_wireguard(cluster):
-    with ExitStack() as stack:
-        if not kernel_has_wireguard():
-            if cluster.nodes[0].run("wireguard-go", "--version", check=False).returncode:
-                pytest.skip("the kernel has no WireGuard, and kind's nodes have no wireguard-go")
-            for node in cluster.nodes:
+    """Yield a function that provides WireGuard again on the nodes whose daemon has removed it."""
+    if kernel_has_wireguard():
+        yield lambda: None
+        return
+    if cluster.nodes[0].run("wireguard-go", "--version", check=False).returncode:
+        pytest.skip("the kernel has no WireGuard, and kind's nodes have no wireguard-go")
+
+    def provide():
+        for node, stack in stacks.items():
+            has_it = f"ip link show {TUNNEL.name} || test -e {TUNNEL.netns}"
+            if node.run("sh", "-c", has_it, check=False).returncode:
+                stack.close()
                 stack.enter_context(wireguard_go(node.enter, TUNNEL.name))
+
+    with ExitStack() as cleanup:
+        stacks = {node: cleanup.enter_context(ExitStack()) for node in cluster.nodes}
+        provide()
+        yield provide
+
+
+@contextmanager
+def port_taken(node):
+    command = [*node.enter, "python3", "-c", TAKE_PORT]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "started\n"
         yield
 
 
@@ -82,6 +110,59 @@ def with_traffic(juneau):
     traffic.create(juneau)
     yield juneau
     traffic.delete(juneau)
+
+
+def daemons(cluster):
+    """Return the condition Ready of each daemon's Pod, with the time of its last change."""
+    return {
+        pod["metadata"]["name"]: [each for each in pod["status"]["conditions"] if each["type"] == "Ready"]
+        for pod in list_objects(cluster, "pods", "-n=juneau-system", "-l=app=juneau-node")
+    }
+
+
+def test_a_taken_port_stops_the_rollout_at_the_first_node_and_a_rollback_leaves_nothing(
+    with_traffic, say, tmp_path
+):
+    cluster = with_traffic
+    traffic.wait_for_daemons(cluster)
+    old_daemons, old_state = daemons(cluster), node_state.read(cluster)
+
+    values = tmp_path / "values.yaml"
+    values.write_text(yaml.safe_dump({"node": {"encryption": "optional", **SOCKETS_OF_WIREGUARD_GO}}))
+    helm = *cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}", "-n=juneau-system"
+    upgrade = *helm, "upgrade", "juneau", ROOT / "deploy/chart", "--reuse-values", f"--values={values}"
+
+    with ExitStack() as stack:
+        provide_wireguard = stack.enter_context(with_wireguard(cluster))
+        for node in cluster.nodes:
+            stack.enter_context(port_taken(node))
+        stack.enter_context(traffic.no_query_lost(cluster, say))
+
+        # The kubelet starts the new daemon about five times in these three minutes.
+        with subprocess.Popen([*upgrade, "--wait", "--timeout=3m"]) as upgrading:
+            while upgrading.poll() is None:
+                provide_wireguard()
+                time.sleep(0.5)
+        assert upgrading.returncode == 1
+
+        found = daemons(cluster)
+        [new] = found.keys() - old_daemons.keys()
+        assert found.items() >= old_daemons.items()  # so they have been ready all the time
+        say(cluster.kubectl("get", "pods", "-n=juneau-system", "-l=app=juneau-node", "-o=wide"))
+        wait_until(
+            lambda: (
+                "is UDP port 14790 in use?" in cluster.kubectl("logs", "-n=juneau-system", new, check=False)
+            )
+        )
+
+        follow(cluster, "rollback")
+        traffic.wait_for_daemons(cluster)
+
+    assert daemons(cluster) == old_daemons
+    assert published_keys(cluster) == []
+    for node in cluster.nodes:  # the kubelet has made this directory, and it must be empty
+        node.run("sh", "-c", f"test ! -e {TUNNEL.netns.parent} || rmdir {TUNNEL.netns.parent}")
+    wait_until_gone(lambda: node_state.read(cluster) ^ old_state)
 
 
 def test_on_a_rollout_and_off_under_traffic(with_traffic, say):
@@ -124,17 +205,28 @@ def test_on_a_rollout_and_off_under_traffic(with_traffic, say):
         assert "juneau-nodes1" not in node.run("ip", "link").stdout
 
 
-def test_an_uninstall_removes_the_namespace_and_the_keys(juneau, untouched):
+# The first row leaves a new installation, so the rollback of the second leads to values without encryption.
+@pytest.mark.parametrize("rolls_back", [False, True], ids=["optional", "unset by a rollback"])
+def test_an_uninstall_removes_the_namespace_and_the_keys(juneau, untouched, rolls_back):
     leader = "get", "lease/juneau-controller", "-n=juneau-system", "-o=jsonpath={.spec.holderIdentity}"
     with with_wireguard(juneau):
         set_mode(juneau, "optional")
         assert len(published_keys(juneau)) == 2
+        if rolls_back:
+            follow(juneau, "rollback")
+            assert "overlay" not in juneau.kubectl(
+                "get", "daemonset/juneau-node", "-n=juneau-system", "-o=yaml"
+            )
+        for node in juneau.nodes:
+            node.run("mountpoint", str(TUNNEL.netns))
         old_leader = juneau.kubectl(*leader)
 
         follow(juneau, "remove")
         try:
             wait_until_gone(lambda: node_state.read(juneau) ^ untouched)
             assert published_keys(juneau) == []
+            for node in juneau.nodes:
+                wait_until_gone(lambda node=node: node.run("ss", "-Hlun", "sport = 14790").stdout)
         finally:
             follow(juneau, "install")
             wait_until(lambda: juneau.kubectl(*leader) not in (old_leader, ""))
