@@ -26,7 +26,10 @@ class Verdict(BaseModel, extra="forbid"):
 
     enabled: bool | None = None
     """None unless the settings are valid."""
-    servers: tuple[tuple[str, str, int], ...] = ()
+    servers: tuple[tuple[str, str, int | None], ...] = ()
+    """Field, host and port. The port is None if the service has named none, as `urlsplit` does for most URLs.
+    Only an allowed server without a port covers such a server.
+    """
     problems: tuple[Problem, ...] = ()
     error: str = ""
     """An unexpected exception: of `named_servers` if the settings are valid, and otherwise of a validator."""
@@ -57,6 +60,7 @@ class Question:
     """Why the latest attempt has brought no verdict."""
     failures: int = 0
     is_open: bool = False
+    """Whether a verdict is on its way, and worth waiting for."""
     first_asked_at: float = field(default_factory=time.monotonic)
     ask_again_at: float = 0.0
 

@@ -14,7 +14,7 @@ import pytest
 
 from juneau.base import package_env
 from juneau.base.backoff import Backoff
-from juneau.cli.describers import installed, supervisor
+from juneau.cli.describers import installed, supervisor, verdicts
 from juneau.cli.describers.installed import MEMORY_VARIABLE, installed_services
 from juneau.cli.describers.records import Records
 from juneau.control.store.interface import NotFound
@@ -78,6 +78,7 @@ class ConfigMap:
 def patient(monkeypatch):
     """A busy machine must not make a describer late."""
     monkeypatch.setattr(supervisor, "_VERDICT_S", 120)
+    monkeypatch.setattr(supervisor, "_HUNG_S", 120)
     monkeypatch.setattr(installed, "_RECORDED_IMPORT_S", 120)
 
 
@@ -206,10 +207,47 @@ async def test_each_fault_of_a_validator_is_named_and_the_next_question_is_answe
         with pytest.raises(ServerNotAllowed, match=r"shop\.example at port 443"):
             await check(service, "2", tenancy=Tenancy(strict=True))
 
-        monkeypatch.setattr(supervisor, "_VERDICT_S", 0.1)
+        monkeypatch.setattr(supervisor, "_HUNG_S", 0.1)
         with pytest.raises(NoVerdict, match="has not answered within"):
             await check(service, "time.sleep(600)")
         assert read(service.settings, {"code": "1"}).enabled
+
+        monkeypatch.setattr(supervisor, "_HUNG_S", 120)
+        assert (await check(service, "3")).enabled
+
+
+@pytest.mark.slow
+async def test_a_late_validator_is_not_waited_for_nor_asked_twice_and_its_verdict_counts(
+    shop, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(supervisor, "_VERDICT_S", 0.1)
+    monkeypatch.setattr(verdicts, "_ASK_AGAIN", Backoff(0, 0))
+    waits = f"while not os.path.exists({str(tmp_path / 'done')!r}): time.sleep(0.01)"
+
+    async with shop(RUNS_ITS_SETTING) as service:
+        with pytest.raises(NoVerdict, match=r"has not answered within 0\.1 s"):
+            await check(service, waits)
+        with collect_questions() as questions, pytest.raises(NoVerdict):
+            read(service.settings, {"code": waits})
+        assert not questions[0].is_open
+
+        (tmp_path / "done").touch()
+        await until(lambda: questions[0].verdict)
+        assert read(service.settings, {"code": waits}).enabled
+
+
+@pytest.mark.slow
+async def test_a_server_without_a_numeric_port_needs_all_ports_of_its_host(shop):
+    top = RUNS_ITS_SETTING.replace('"shop.example", 443', '"shop.example", eval(self.code)')
+    all_ports = Tenancy(strict=True, servers=("shop.example",))
+    one_port = Tenancy(strict=True, servers=("shop.example:443",))
+
+    async with shop(top) as service:
+        for port in ("None", "''", "'https'"):
+            assert (await check(service, port, tenancy=all_ports)).enabled
+            with pytest.raises(ServerNotAllowed):
+                read(service.settings, {"code": port}, tenancy=one_port)
+        assert (await check(service, "'443'", tenancy=one_port)).enabled
 
 
 @pytest.mark.slow

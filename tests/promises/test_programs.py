@@ -531,6 +531,83 @@ def test_a_server_and_a_task_that_nothing_refers_to_survive_a_collection():
         assert net.run(ask("shop"), on=pod) == b"open"
 
 
+# Settings in the control plane
+
+SHOP_WITH_URL = """
+from urllib.parse import urlsplit
+from pydantic import field_validator
+from juneau.services import ServiceSettings, VpcService
+
+class Settings(ServiceSettings):
+    url: str = ""
+    model: str = ""
+
+    @field_validator("model")
+    @classmethod
+    def is_known(cls, model):
+        import large_library
+        return large_library.known(model)
+
+    def named_servers(self):
+        if self.url:
+            yield "url", urlsplit(self.url).hostname, urlsplit(self.url).port
+
+class Shop(VpcService):
+    name, tcp_ports, settings_class = "shop", (7000,), Settings
+
+    async def handle_tcp(self, reader, writer):
+        pass
+"""
+
+
+async def refusal_of_shop(folder, settings, is_final):
+    """Submit the settings until they are admitted or `is_final(refusal)`. Return the refusal, or "".
+
+    The webhook does the same. No public name leads there without an API server, so these are private.
+    """
+    from juneau.cli.describers.installed import installed_services
+    from juneau.model.tenant_trust import Tenancy
+    from juneau.model.virtual_service_settings import InvalidSettings, read
+
+    (folder / "shop_with_url.py").write_text(SHOP_WITH_URL)
+    tenancy = Tenancy(strict=True, servers=("api.example",))
+    async with installed_services([f"{folder}/shop_with_url.py:Shop"], {}) as services:
+        while True:
+            try:
+                read(services[-1].settings, settings, tenancy=tenancy)
+            except InvalidSettings as error:
+                if is_final(str(error)):
+                    return str(error)
+            else:
+                return ""
+            await asyncio.sleep(0.1)
+
+
+@pytest.mark.slow
+@right_since("0.11.0", Reason.RESTORED_BEHAVIOUR)
+async def test_a_validator_imports_a_large_library_at_its_first_call(tmp_path, capfd):
+    (tmp_path / "large_library.py").write_text(
+        "import time\nprint('importing')\ntime.sleep(5.5)\nknown = str"
+    )
+    printed = []
+
+    def has_begun_again(_):
+        printed.extend(capfd.readouterr().out.split())
+        return printed.count("importing") > 1
+
+    assert await refusal_of_shop(tmp_path, {"model": "small"}, has_begun_again) == ""
+
+
+@pytest.mark.slow
+@right_since("0.11.0", Reason.RESTORED_BEHAVIOUR)
+async def test_settings_name_a_server_by_a_url_without_a_port(tmp_path):
+    def is_verdict(refusal):
+        return "has not answered" not in refusal
+
+    assert await refusal_of_shop(tmp_path, {"url": "https://api.example/"}, is_verdict) == ""
+    assert "allowedServers" in await refusal_of_shop(tmp_path, {"url": "https://other.example/"}, is_verdict)
+
+
 # The model of the cluster
 
 

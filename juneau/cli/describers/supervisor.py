@@ -32,6 +32,11 @@ log = logging.getLogger(__name__)
 _IMPORT_S: Final = 600.0
 """The chart's startupProbe allows a little more."""
 _VERDICT_S: Final = 5.0
+"""After this time, a request that waits for the verdict is refused."""
+_HUNG_S: Final = 60.0
+"""After this time without a verdict, the process is replaced. A validator's first call may import a large
+library, and each new process would have to begin that again.
+"""
 _MOST_REPLY_BYTES: Final = 1 << 20
 _T = TypeVar("_T")
 
@@ -136,11 +141,15 @@ class Describer:
         """Pass on questions until the process fails. Then raise _Failure."""
         while True:
             line, question = await self.verdicts.take()
+            cause = f"its process has not answered within {_VERDICT_S:g} s"
+            late = asyncio.get_running_loop().call_later(_VERDICT_S, self.verdicts.mark_late, question, cause)
             try:
-                verdict = await child.ask(line, _VERDICT, _VERDICT_S)
+                verdict = await child.ask(line, _VERDICT, _HUNG_S)
             except _Failure as error:
                 self.verdicts.fail(question, str(error))
                 raise
+            finally:
+                late.cancel()
             self.verdicts.answer(question, verdict)
             self._failures = 0
 

@@ -9,15 +9,17 @@ import json
 import time
 from collections.abc import Iterable
 from functools import lru_cache, partial
-from typing import Any, Final, Self
+from math import inf
+from typing import Any, Final, Self, cast
 
 from juneau.base.backoff import Backoff
 from juneau.model.settings_questions import NoVerdict, Question, Verdict, record
 from juneau.model.virtual_service_settings import InvalidSettings, ServiceSettings
 
-_ASK_AGAIN: Final = Backoff(2.0, 120.0)
-"""A verdict is renewed when it is used, because a validator may depend on a server. Settings that crash or
-block the describer cost an import each time, so their delay grows.
+_ASK_AGAIN: Final = Backoff(2.0, 600.0)
+"""A verdict is renewed when it is used, because a validator may depend on a server. Settings that crash the
+describer cost an import each time, and those that block it delay all others for a minute. So their delay
+grows.
 """
 _MOST_CACHED: Final = 32_768
 _MOST_QUEUED_BYTES: Final = 16 << 20
@@ -53,7 +55,7 @@ class Verdicts:
             def named_servers(self) -> Iterable[tuple[str, str, int]]:
                 if self.verdict.error:
                     raise NoVerdict(self.verdict.error)
-                return self.verdict.servers
+                return cast("Iterable[tuple[str, str, int]]", self.verdict.servers)  # see `Verdict.servers`
 
         return RemoteSettings
 
@@ -94,6 +96,13 @@ class Verdicts:
         if verdict.is_conclusive:
             question.verdict = verdict
         _close(question, verdict.error)
+
+    def mark_late(self, question: Question, cause: str) -> None:
+        """End all waits for this question, on which the describer still works. Then `answer` or `fail` it."""
+        self.outage = cause
+        question.error = cause
+        question.is_open = False
+        question.ask_again_at = inf
 
     def fail(self, question: Question, cause: str) -> None:
         """Record that the describer has not survived this question. An earlier verdict stays."""

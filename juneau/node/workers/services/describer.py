@@ -98,7 +98,7 @@ def _verdict(model: type[ServiceSettings], given: dict[str, Any], *, ignore_unkn
         settings = read(model, given, ignore_unknown=ignore_unknown)
         verdict["enabled"] = bool(settings.enabled)
         verdict["servers"] = [
-            (str(field), str(host), int(port)) for field, host, port in settings.named_servers()
+            (str(field), str(host), _number(port)) for field, host, port in settings.named_servers()
         ]
     except InvalidSettings as error:
         verdict["problems"] = error.problems[:_MOST_PROBLEMS]
@@ -109,6 +109,14 @@ def _verdict(model: type[ServiceSettings], given: dict[str, Any], *, ignore_unkn
     except Exception as error:  # noqa: BLE001 - raised by the service's code
         verdict["error"] = short(error)
     return verdict
+
+
+def _number(port: Any) -> int | None:
+    """Return the port that `named_servers` has given, or None if that is no number."""
+    try:
+        return int(port)
+    except (TypeError, ValueError):
+        return None
 
 
 def main(channel: int) -> None:
