@@ -1,59 +1,20 @@
 """A tenant that the chart of 0.9.0 has installed goes through the changes of docs/operate/tenants.md."""
 
-import asyncio
-import os
 import re
-import subprocess
 
 import pytest
 
 from juneau.control.api.resources import DNSZone, Namespace, NATGateway, Pod, Subnet, Vpc
 from juneau.model.tenant_trust import Tenancy
 from tests.control.kubernetes_cluster import KubernetesCluster
-from tests.doc_blocks import ROOT, block
+from tests.control.tenant_operator import Operator, guide
 from tests.manifest_text import ours, plain_service, pod
-from tests.waiting import until
 
 pytestmark = pytest.mark.api
 
 FIRST_CHART = "bee1100f1b3d04833d1f30f73c23c52ab7616a1b:deploy/tenant"  # 0.9.0
 UPGRADE = "helm upgrade ada deploy/tenant -n juneau-tenants --reuse-values"
 INSTALL_BOB = "helm install bob deploy/tenant -n juneau-tenants --set routed.cidr=100.80.2.0/24,quota=null"
-
-
-def guide(marker):
-    return block("docs/operate/tenants.md", marker, "sh")
-
-
-class Operator:
-    """Runs commands. Namespaces outlive a test, so `ada` and `bob` get Helm's version as a suffix."""
-
-    def __init__(self, kubeconfig, helm_version):
-        self.helm_version = helm_version
-        self.ada = f"ada{helm_version}"
-        path = f"{os.environ['KUBEBUILDER_ASSETS']}:{os.environ['PATH']}"
-        self._environment = os.environ | {"KUBECONFIG": str(kubeconfig), "PATH": path}
-        if helm_version == 3:
-            folder = subprocess.check_output([ROOT / "e2e/oldest", "helm"], text=True).strip()
-            self._environment["HELM"] = f"{folder}/helm"
-
-    async def run(self, script, *, fails=False):
-        script = re.sub(r"\b(ada|bob)\b", rf"\g<1>{self.helm_version}", script)
-        command = ["bash", "-ec", f'exec 2>&1; helm() {{ scripts/helm "$@"; }}\n{script}']
-        options = {"cwd": ROOT, "env": self._environment, "capture_output": True, "text": True}
-        done = await asyncio.to_thread(subprocess.run, command, **options)  # the webhooks run in this thread
-        assert bool(done.returncode) == fails, done.stdout
-        return re.sub(r"\b(ada|bob)\d", r"\1", done.stdout)
-
-    async def expect_for_new_pod(self, namespace, text):
-        """Wait until a new Pod's Subnet, or the reason for its refusal, has this text."""
-        subnet = r"jsonpath=in {.metadata.annotations.juneau\.loutres\.me/subnet}."
-        trial = f"kubectl run new -n {namespace} --image=none --dry-run=server -o '{subnet}' || true"
-
-        async def has_text():
-            return text in await self.run(trial)
-
-        await until(has_text)
 
 
 @pytest.fixture
@@ -75,6 +36,7 @@ async def test_a_tenant_is_revoked_grown_and_removed(cluster, installed, tmp_pat
 
     await revoke_by_label(operator)
     await revoke_with_a_second_namespace(operator)
+    await revoke_without_helm(operator)
     await add_and_remove_fields(operator, cluster)
     await adopt_a_namespace(operator)
     await add_a_routed_subnet(operator, cluster)
@@ -116,6 +78,22 @@ async def revoke_with_a_second_namespace(operator):
     await operator.expect_for_new_pod("ada-ci", "may not use Vpc ada")
 
     await operator.run(guide("restore"))
+    await operator.expect_for_new_pod("ada", "in ada.")
+    await operator.expect_for_new_pod("ada-ci", "in ada.")
+
+
+async def revoke_without_helm(operator):
+    await operator.run(guide("revoke with kubectl"))
+    for _ in range(2):  # an upgrade must not undo it
+        await operator.expect_for_new_pod("ada", "is Revoked")
+        await operator.expect_for_new_pod("ada-ci", "may not use Vpc ada")
+        await operator.run(guide("revoke"))
+
+    restore = guide("restore").strip()
+    if operator.helm_version == 4:
+        restore += " --force-conflicts"
+    await operator.run(restore)
+    await operator.run(guide("restore with kubectl"))
     await operator.expect_for_new_pod("ada", "in ada.")
     await operator.expect_for_new_pod("ada-ci", "in ada.")
 
