@@ -164,7 +164,12 @@ def _problems(error: ValidationError) -> Iterator[Problem]:
             case "extra_forbidden":
                 is_python_name = "_" in field
                 yield Problem(field, f"unknown (write {to_camel(field)})" if is_python_name else "unknown")
-            case "value_error":
-                yield Problem(field, str(each["ctx"]["error"]))
+            case "value_error" if isinstance(each.get("ctx", {}).get("error"), BaseException):
+                # A validator has raised ValueError. A PydanticCustomError may have this type too, as that
+                # of EmailStr does, but then only its message has the cause.
+                cause = each["ctx"]["error"]
+                yield Problem(field, str(cause) or repr(cause))
+            case "missing":  # its input is the whole group of fields, which is not the cause
+                yield Problem(field, "missing")
             case _:
                 yield Problem(field, f"{each['msg'][:1].lower()}{each['msg'][1:]}, not {each['input']!r:.80}")

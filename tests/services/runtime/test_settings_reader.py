@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from ipaddress import IPv4Address
-from typing import Annotated
+from typing import Annotated, get_args
 
 import pytest
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
+from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
 from juneau.model.ids import TenantId
 from juneau.model.virtual_service_settings import InvalidSettings, read
@@ -135,3 +136,42 @@ def test_every_setting_needs_a_default():
 
     with pytest.raises(ServiceError, match="service 'needskey': the setting key needs a default value"):
         ServiceHost(None, [NeedsKey()])  # type: ignore[arg-type]
+
+
+def refusing(error):
+    def validate(_):
+        raise error
+
+    class Settings(ServiceSettings):
+        sender_address: Annotated[str, AfterValidator(validate)] = ""
+
+    return Settings
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (ValueError("no such domain"), "no such domain"),
+        (ValueError(), "ValueError()"),
+        (AssertionError("too long"), "assertion failed, too long, not 'x'"),
+        # As EmailStr does:
+        (
+            PydanticCustomError("value_error", "No email: {reason}", {"reason": "no @"}),
+            "no email: no @, not 'x'",
+        ),
+        (PydanticCustomError("value_error", "No email"), "no email, not 'x'"),
+        (PydanticCustomError("value_error", "No email: {error}", {"error": 3}), "no email: 3, not 'x'"),
+        (PydanticCustomError("own_type", "Unknown"), "unknown, not 'x'"),
+        (PydanticKnownError("missing"), "missing"),
+    ],
+)
+def test_each_kind_of_pydantics_errors_names_the_field_and_the_cause(error, cause):
+    with pytest.raises(InvalidSettings) as raised:
+        read(refusing(error), {"senderAddress": "x"})
+    assert raised.value.problems == [("senderAddress", cause)]
+
+
+def test_an_error_of_any_known_type_without_its_context_names_the_field():
+    for error_type in get_args(core_schema.ErrorType):
+        with pytest.raises(InvalidSettings, match=r"^senderAddress: \w"):
+            read(refusing(PydanticCustomError(error_type, "Refused")), {"senderAddress": "x"})
