@@ -128,6 +128,21 @@ static __always_inline __u32 choose_tap(const struct nic_value *nic, const struc
 	return taps && tap_ifindex ? tap_of_connection(nic, packet, taps, tap_ifindex) : tap_ifindex;
 }
 
+/* If a worker's address drains, copy a datagram to its earlier workers, unless the latest one has declared the port. */
+GLOBAL int share_with_draining(struct __sk_buff *skb, const struct nic_value *nic, const struct packet *packet,
+			       __u32 latest)
+{
+	struct draining_taps *taps;
+
+	if (!nic || !packet || !(taps = draining_at(nic->subnet_id, packet->dst)))
+		return 0;
+	if (find_virtual(nic, packet->dst, packet->dst_port, IPPROTO_UDP))
+		return 0;
+	set_stamp(skb, nic->subnet_id, JUNEAU_STAMP_TAG);
+	copy_to_draining(skb, taps, latest);
+	return 0;
+}
+
 GLOBAL int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, struct packet *packet,
 		      const struct virtual_service_value *service)
 {
@@ -143,6 +158,8 @@ GLOBAL int to_virtual(struct __sk_buff *skb, const struct nic_value *nic, struct
 	record_flow(skb, nic, ip, packet, service);
 	if ((verdict = answer_from_dns_cache(skb, nic, ip, service)) != NEXT)
 		return verdict;
+	if (packet->proto == IPPROTO_UDP && service->tap_ifindex && !packet->error)
+		share_with_draining(skb, nic, packet, service->tap_ifindex);
 	return to_tap(skb, nic->subnet_id, choose_tap(nic, packet, service->tap_ifindex));
 }
 
@@ -164,10 +181,16 @@ static __always_inline int from_worker(struct __sk_buff *skb, const struct stamp
 	service = find_virtual(nic, ip->saddr, 0, 0);
 	if (!service)
 		return drop(DROP_FOREIGN_SERVICE);
-	if (service->tap_ifindex != ifindex_of(skb)) {
-		taps = draining_at(nic->subnet_id, ip->saddr);
-		if (!taps || !is_draining(taps, ifindex_of(skb)))
-			return drop(DROP_FOREIGN_SERVICE);
+	taps = draining_at(nic->subnet_id, ip->saddr);
+	if (service->tap_ifindex != ifindex_of(skb) && (!taps || !is_draining(taps, ifindex_of(skb))))
+		return drop(DROP_FOREIGN_SERVICE);
+
+	if (taps && ip->protocol == IPPROTO_TCP)
+		pin_if_syn(skb, nic, ip);
+	if (taps && ip->protocol == IPPROTO_ICMP && is_port_unreachable(skb, ip)) {
+		/* The Pod's socket would fail with ECONNREFUSED. This is normal in a drain, so it counts as no failure. */
+		count(PASS_PORT_IN_DRAIN);
+		return TC_ACT_SHOT;
 	}
 	set_ether(skb, nic->mac, service->service_mac);
 	/* Through the egress qdisc, like the built-in services' packets. */

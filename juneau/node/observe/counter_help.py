@@ -120,6 +120,7 @@ tx.error               drop: the kernel refused the packet for another reason
 """,
     events="""
 bpf.arp_reply          ARP requests answered
+bpf.port_in_drain      ICMP errors withheld during a drain, because another worker may have that UDP port
 bpf.to_service         packets passed to the stacks
 bpf.dns_cached         DNS queries answered from the kernel cache
 bpf.dns_stale          DNS queries answered from the kernel cache while the DNS service did not run
@@ -283,7 +284,7 @@ dns.REFUSED            responses with this response code
     events="""
 bind_errors            listeners that could not be bound; the log has the reason
 unbind_errors          listeners that could not be removed completely; the log has the reason
-tcp.client_gone        handlers that ended because the client reset the connection or vanished
+tcp.client_gone        handlers that ended because the client closed or reset the connection, or vanished
 tcp.handler_outlived   handlers cancelled because they ran long after their connection had ended
 tcp.handler_would_not_stop handlers that went on although they were cancelled
 tcp.idle               connections reset after idle_s seconds without data in either direction
