@@ -6,6 +6,7 @@ import io
 import os
 import socket
 import ssl
+import struct
 import subprocess
 from contextlib import closing, suppress
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ import uvloop
 from juneau.services.hosting import complete_uvloop
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.loop import new_loop
+from juneau.services.hosting.process import prepare
 from juneau.sockets.udp import PortTransport
 from tests.self_signed import certificate
 
@@ -203,3 +205,47 @@ def test_writing_to_a_child_that_exits_is_a_connection_error(run, has_exited, ca
 
     run(main())
     assert not caplog.text
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+@pytest.mark.parametrize("method", ["write", "writelines", "write_eof"])
+def test_a_write_to_a_server_that_has_reset_fails_in_drain_with_an_os_error(run, tls, is_secure, method):
+    for_server, for_client = tls if is_secure else (None, None)
+    arguments = {"write": [b"late"], "writelines": [[b"late"]], "write_eof": []}[method]
+
+    async def reset(reader, writer):
+        await reader.readline()
+        no_linger = struct.pack("ii", 1, 0)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+        writer.transport.abort()
+
+    async def main():
+        async with await asyncio.start_server(reset, "127.0.0.1", 0, ssl=for_server) as server:
+            address = server.sockets[0].getsockname()
+            name = "localhost" if is_secure else None
+            _, writer = await asyncio.open_connection(*address, ssl=for_client, server_hostname=name)
+            writer.write(b"hello\n")
+            with pytest.raises(ConnectionResetError):
+                await writer.wait_closed()
+
+            if writer.can_write_eof() or method != "write_eof":
+                getattr(writer, method)(*arguments)
+            with pytest.raises(ConnectionResetError):
+                await writer.drain()
+
+    with prepare(None, hides_arguments=False, patches_sockets=False):
+        run(main())
+
+
+def test_a_write_after_write_eof_is_still_a_mistake(run):
+    async def main():
+        one, other = socket.socketpair()
+        _, writer = await asyncio.open_connection(sock=one)
+        with closing(writer), other:
+            writer.write_eof()
+            with pytest.raises(RuntimeError, match="after write_eof"):
+                writer.write(b"late")
+        await writer.wait_closed()
+
+    with prepare(None, hides_arguments=False, patches_sockets=False):
+        run(main())

@@ -195,3 +195,34 @@ def test_a_failed_task_of_start_is_logged_unless_it_is_awaited(caplog):
     [record] = caplog.records
     assert "Shop.refresh of a start has failed in VPC blue (run lasting work in `serve`" in record.message
     assert record.exc_info[1].args == ("lost",)
+
+
+@pytest.mark.parametrize("has_own_factory", [False, True])
+def test_a_programs_own_handler_gets_the_vpc_unless_the_program_names_one(has_own_factory, caplog):
+    log = logging.getLogger("jump")
+
+    class Shop(VpcService):
+        tcp_ports = (8000,)
+
+        async def handle_tcp(self, reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            log.warning("plain")
+            log.warning("with extra", extra={"juneau_vpc": "mine"})
+
+    def own_factory(*args, **options):
+        record = logging.LogRecord(*args, **options)
+        record.region = "north"
+        return record
+
+    factory = logging.getLogRecordFactory()
+    try:
+        with ServiceNetwork(Shop) as net:
+            if has_own_factory:
+                logging.setLogRecordFactory(own_factory)
+            net.run(ask(), on=net.pod("blue"))
+            log.warning("outside a VPC")
+    finally:
+        logging.setLogRecordFactory(factory)
+
+    assert [getattr(record, "juneau_vpc", None) for record in caplog.records] == ["blue", "mine", None]
+    assert all(hasattr(record, "region") == has_own_factory for record in caplog.records)

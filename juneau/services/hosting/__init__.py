@@ -32,8 +32,9 @@ What is patched, and when:
 
 - For the whole process, by `process.prepare`, before a service is imported: the constructor of sockets,
   lookups (`juneau.sockets.patches`), `socketserver.TCPServer.server_bind`, `asyncio.all_tasks` (but not for
-  anyio), `sys.argv`, the variable that names the state directory, and juneau's own loggers, which nothing can
-  disable then. The test kit patches `socket` itself, and only while a network runs.
+  anyio), the writes of `asyncio.StreamWriter` (`complete_uvloop`), `logging.Logger.makeRecord`
+  (`vpc_in_log`), `sys.argv`, the variable that names the state directory, and juneau's own loggers, which
+  nothing can disable then. The test kit patches `socket` itself, and only while a network runs.
 - In a process of one package, before its import: `logging.basicConfig` (`own_log`).
 - For an event loop, when it is made: its methods for sockets, lookups, threads, signals, errors and
   stopping (`loop`). Before the first service starts: its task factory (`task_exits`).

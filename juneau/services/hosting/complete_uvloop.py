@@ -7,8 +7,8 @@ arguments of subprocesses, such as `process_group`. These differences remain:
 
 - `sendfile` copies the file in blocks, and does not refuse a `write` meanwhile.
 - `loop.time()` has a resolution of one millisecond.
-- A `write` to an upstream server's connection that is already lost raises RuntimeError. asyncio's own loop
-  discards the data, and `drain` raises a ConnectionError.
+- If an upstream server's connection is already lost, the `write` of its transport raises RuntimeError, where
+  asyncio's own loop discards the data. The `write` of a StreamWriter is corrected: see `patch_stream_writer`.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ import os
 import socket
 import ssl
 import threading
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial, wraps
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
+from juneau.base.import_patches import Patch
 from juneau.netstack.aio import asyncio_internals
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.sockets.loop import when_ready
@@ -197,6 +198,29 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
             threading.Thread(target=wait, daemon=True).start()
         else:
             self.add_reader(pidfd, reap, pidfd)
+
+
+def patch_stream_writer(streams: Any) -> Iterator[Patch]:
+    """Let a StreamWriter discard what is written to a lost connection of uvloop, as it does on asyncio's
+    loop. The next `drain` then raises the connection's OSError, which is what programs catch.
+
+    uvloop's transports are compiled classes, so their own methods cannot be replaced.
+    """
+
+    def ignore_lost_connection(real: Callable[..., None]) -> Callable[..., None]:
+        @wraps(real)
+        def write(writer: asyncio.StreamWriter, *args: object, **options: object) -> None:
+            try:
+                real(writer, *args, **options)
+            except RuntimeError:
+                is_of_uvloop = type(writer.transport).__module__.startswith("uvloop")
+                if not (is_of_uvloop and writer.transport.is_closing()):
+                    raise  # a mistake of the program, such as a write after `write_eof`
+
+        return write
+
+    for method in ("write", "writelines", "write_eof"):
+        yield streams.StreamWriter, method, ignore_lost_connection
 
 
 def _check_file(file: IO[bytes], offset: object, count: object) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from juneau.base.import_patches import ImportPatches, Patch
 from juneau.services.framework import STATE_VARIABLE
-from juneau.services.hosting import child_processes, own_log, own_tasks
+from juneau.services.hosting import child_processes, complete_uvloop, own_log, own_tasks, vpc_in_log
 from juneau.sockets import scoped_socket
 from juneau.sockets.scope import current
 
@@ -96,6 +96,8 @@ _STANDARD_LIBRARY: Final = ImportPatches(
     {
         "subprocess": child_processes.patch_subprocess,
         "asyncio": _patch_asyncio,
+        "asyncio.streams": complete_uvloop.patch_stream_writer,
+        "logging": vpc_in_log.patch_logging,
         "socketserver": _patch_socketserver,
     }
 )
