@@ -170,3 +170,10 @@ async def test_a_udp_handler_is_accepted_work_until_its_binding_ends():
 
     await binding.wait()
     assert binding.accepted_work() == []
+
+
+async def test_a_handler_that_has_returned_does_not_count_while_its_connection_closes():
+    binding, connection = connect(lambda *_: asyncio.sleep(0))
+    assert binding._tasks() == {connection.task}
+    await settle()
+    assert (binding.connections, binding._tasks()) == ({connection}, set())

@@ -25,6 +25,7 @@ from weakref import ref
 from juneau.netstack.types import Buffer
 
 SSLProtocol: TypeAlias = sslproto.SSLProtocol
+TlsTransport: TypeAlias = sslproto._SSLProtocolTransport
 TLS_OPEN: Final = sslproto.SSLProtocolState.WRAPPED
 """The state of an SSLProtocol between handshake and shutdown."""
 
@@ -94,7 +95,14 @@ def plain_transport(transport: asyncio.BaseTransport) -> asyncio.BaseTransport |
 
 def is_tls_transport(transport: object) -> bool:
     """Return whether `transport` is a TLS transport of asyncio. One of uvloop does not count."""
-    return isinstance(transport, sslproto._SSLProtocolTransport)
+    return isinstance(transport, TlsTransport)
+
+
+def has_sent_close_notify(protocol: asyncio.BaseProtocol | None) -> bool:
+    """Return whether `protocol` is that of TLS, and has written its last record."""
+    if not isinstance(protocol, SSLProtocol):
+        return False
+    return cast(TlsInternals, protocol)._state is sslproto.SSLProtocolState.SHUTDOWN
 
 
 # Sending files
@@ -163,6 +171,11 @@ def replace_transport(reader: asyncio.StreamReader, transport: asyncio.Transport
 def reader_of(protocol: asyncio.BaseProtocol | None) -> asyncio.StreamReader | None:
     """Return the reader of a StreamReaderProtocol, and None for other protocols."""
     return getattr(protocol, "_stream_reader", None)
+
+
+def is_writing_paused(protocol: asyncio.BaseProtocol | None) -> bool:
+    """Return whether the protocol of asyncio's streams has got `pause_writing`, and no `resume_writing`."""
+    return bool(getattr(protocol, "_paused", False))
 
 
 def pauses_only_drain(protocol: asyncio.BaseProtocol | None) -> bool:

@@ -74,8 +74,9 @@ class ConnectionDataPump:
         "_burst_began_at", "_burst_writes", "_context", "_eof_received", "_in_context",
         "_is_buffered_protocol", "_is_yielding", "_read_ahead_until", "_read_scheduled", "_scheduler",
         "_started", "_takes_views", "_transport", "_wakes_at_burst", "_wakes_at_delivery",
-        "_writes_since_read", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
-        "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
+        "_writes_since_read", "_yielding_readers", "closing", "conn", "eof_written", "high_water",
+        "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk",
+        "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -107,6 +108,7 @@ class ConnectionDataPump:
         self._read_ahead_until = 0  # until this time, a StreamReader may fetch data without waiting
         self._wakes_at_delivery = 0  # tells whether the loop has run since the last data or connection_made
         self._eof_received = False
+        self._yielding_readers = 0  # the tasks between `begin_read_yield` and `end_read_yield`
 
         # Writing
         self.snd_limit = snd_limit
@@ -183,9 +185,21 @@ class ConnectionDataPump:
         self._eof_received = False  # asyncio and uvloop report it again; `start_tls` then fails at once
         self._schedule_read()
 
+    def begin_read_yield(self) -> None:
+        """Deliver nothing until `end_read_yield`, because a task has yielded although its reader has data.
+
+        On a kernel socket, that task would have read all its data before it could learn of a reset. A
+        StreamReader raises an error before it returns its data, so an earlier report would lose messages.
+        """
+        self._yielding_readers += 1
+
+    def end_read_yield(self) -> None:
+        self._yielding_readers -= 1
+        self._schedule_read()
+
     def on_readable(self) -> None:
         """Pass newly received data, EOF or an error to the protocol, unless it cannot take any now."""
-        if not self._started or self.paused or self.closing or self._read_scheduled:
+        if not self._started or self.paused or self.closing or self._read_scheduled or self._yielding_readers:
             return
 
         if self.conn.rcv.chunks.size:
@@ -240,7 +254,7 @@ class ConnectionDataPump:
     def _read_scheduled_now(self) -> None:
         """Do the read that `_read_soon` has scheduled: deliver data, or else report EOF or an error."""
         self._read_scheduled = False
-        if self.paused or self.closing:
+        if self.paused or self.closing or self._yielding_readers:
             return
 
         conn = self.conn

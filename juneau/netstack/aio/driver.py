@@ -17,6 +17,7 @@ from juneau.netstack.aio.asyncio_internals import correct_sendfile
 from juneau.netstack.aio.connection_data_pump import SND_LIMIT
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.io_scheduler import Scheduler, monotonic_us
+from juneau.netstack.aio.read_budget import ReadBudget
 from juneau.netstack.types import LOOPBACK_IPV6, AnyIp, Buffer, Micros, Path, TxPacket, as_ip, is_ipv6
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ class Driver:
         self.tls_transports: set[asyncio.Transport] = set()
         """The transports that count for `Limits.tls_connections`."""
         self.scheduler = Scheduler(stack, send, self.loop, clock)
+        self.read_budget = ReadBudget(self.loop, clock)
         self.settle = self.scheduler.settle
         self.wake = self.scheduler.wake
         stack._on_new_receive = self._on_new_receive

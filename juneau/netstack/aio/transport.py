@@ -14,15 +14,17 @@ from collections.abc import Iterable, Mapping
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from juneau.netstack.aio.asyncio_internals import TransportInternals
+from juneau.netstack.aio.asyncio_internals import TransportInternals, has_sent_close_notify
 from juneau.netstack.aio.connection_data_pump import BytesLike, ConnectionDataPump
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.transport_socket import StackSocket, address, apply_options
+from juneau.netstack.tcp.states import CLOSE_WAIT, ESTABLISHED
 from juneau.netstack.types import CloseReason
 
 if TYPE_CHECKING:
     from juneau.netstack.aio.driver import Driver
+    from juneau.netstack.aio.read_budget import ReadBudget
     from juneau.netstack.tcp import TcpConnection
 
 _BYTES_LIKE: Final = (bytes, bytearray, memoryview)
@@ -33,6 +35,19 @@ copying 4 KiB.
 """
 _NO_EXTRA: Final[dict[str, object]] = {}
 _AFTER_EOF: Final = "Cannot call write() after write_eof()"
+
+
+def is_finished(conn: TcpConnection) -> bool:
+    """Return whether the application has closed a connection, and the peer has acknowledged all its data.
+
+    Such a connection only waits for the peer to close too, which an idle client may not do for a long time.
+    """
+    if conn.send_queue_bytes:
+        return False
+    if isinstance(conn.user, ConnectionDataPump):
+        # A closed TLS connection keeps its transport, and sends no FIN, until the peer's close_notify.
+        return has_sent_close_notify(conn.user.protocol)
+    return conn.user is None and conn.state not in (ESTABLISHED, CLOSE_WAIT)  # or it is not accepted yet
 
 
 class _Server(Protocol):
@@ -169,6 +184,18 @@ class TcpTransport(TransportInternals):
 
     def read_ahead(self) -> None:
         self._pump.read_ahead()
+
+    @property
+    def read_budget(self) -> ReadBudget:
+        return self._driver.read_budget
+
+    async def wait_for_read_budget(self) -> None:
+        """Let other tasks run, because the readers of this stack have used up their `ReadBudget`."""
+        self._pump.begin_read_yield()
+        try:
+            await self._driver.read_budget.renewed()
+        finally:
+            self._pump.end_read_yield()
 
     # Writing
 

@@ -24,6 +24,7 @@ from juneau.model.ids import Protocol
 from juneau.netstack.aio import asyncio_internals
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.netstack.aio.socket_options import OptionValues
+from juneau.netstack.aio.streams import use_own_reader
 from juneau.netstack.aio.transport_socket import StackSocket
 from juneau.services.draining import DrainEvent
 from juneau.services.framework import USE_ASYNCIO, CannotRun, Listener
@@ -184,6 +185,7 @@ class OpenServers(Scope):
     ) -> Connection:
         transport, protocol = await super().connect(factory, route, port, tls)
         reserve_for_its_vpc(transport)
+        use_own_reader(protocol)
         return transport, protocol
 
     def tcp_server(

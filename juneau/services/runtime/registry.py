@@ -33,6 +33,7 @@ from juneau.model.ids import MAX_VNI, Bound, ServiceId, ServiceSpec, Vip
 from juneau.model.ids import Protocol as IpProtocol
 from juneau.model.kernel_dns_cache import KernelDnsCache
 from juneau.model.name_grants import NameGrants
+from juneau.netstack.aio.streams import use_own_reader
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import Labels, Metrics
 from juneau.services.rate_limited_error_log import ErrorReporter
@@ -403,12 +404,18 @@ class Registry:
         """
         _check(spec, IpProtocol.TCP, protocol_factory)
 
+        def create_protocol() -> asyncio.BaseProtocol:
+            protocol = protocol_factory()
+            if isinstance(protocol, asyncio.StreamReaderProtocol):
+                use_own_reader(protocol)  # or a burst to `asyncio.start_server` would delay other VPCs
+            return protocol
+
         binding = ServerBinding(self, spec, _name(spec, name))
         async with self._reserved(binding, extra) as (stack, info):
             limiter = ConnectionLimiter(limits, self._events(binding))
             options.setdefault("backlog", limits.backlog)
             binding.server = await self._listen(
-                binding, stack, protocol_factory, gate=limiter, extra=info, **options
+                binding, stack, create_protocol, gate=limiter, extra=info, **options
             )
         return binding
 

@@ -30,6 +30,11 @@ OURS |= {
     "_deliver",
     "_encrypt_full_records",
     "_send",
+    "_reads_to_eof",
+    "_countdown",
+    "_has_read",
+    "_plain_transport",
+    "_yield_if_over_budget",
 }
 
 
