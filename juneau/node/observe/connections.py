@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
 from juneau.base.time_slices import paced
 from juneau.model.cluster import ClusterView, Pod
 from juneau.model.ids import Protocol
+from juneau.netstack.aio.transport import is_finished
 from juneau.netstack.tcp.info import TcpInfo
 from juneau.netstack.types import Endpoint
 
@@ -55,6 +56,7 @@ async def established(node: Node, per_vpc: int | None = None) -> AsyncIterator[R
         row = rows.row(vpc_id, conn.state.name, conn.local, conn.remote)
         info = conn.info()
         row |= {"recv_queue": conn.recv_queue_bytes, "send_queue": conn.send_queue_bytes}
+        row["finished"] = is_finished(conn)
         yield row | {"info": {name: getattr(info, name) for name in _INFO}}
 
 

@@ -14,13 +14,20 @@ DRAIN_S: Final = 20.0
 """How long a worker may drain after a reload or a new Secret, unless the daemon's `--drain` is longer."""
 
 
-def count_unfinished(connection_rows: Iterable[object]) -> int:
-    """Return how many of these connections a reset would cut.
+def is_unfinished(connection_row: object) -> bool:
+    """Return whether a reset would cut this connection, so that a drain must wait for it.
 
-    In FIN-WAIT-2, the service has ended its side, and the client has acknowledged all data. An idle client
-    leaves a connection in that state until it next uses it.
+    A connection is finished once the service has closed it, and the client has acknowledged all data.
     """
-    return sum(isinstance(row, dict) and row.get("state") != FIN_WAIT_2.name for row in connection_rows)
+    if not isinstance(connection_row, dict):
+        return False
+    if "finished" in connection_row:
+        return not connection_row["finished"]
+    return connection_row.get("state") != FIN_WAIT_2.name  # from a process of a release before 0.11.0
+
+
+def count_unfinished(connection_rows: Iterable[object]) -> int:
+    return sum(map(is_unfinished, connection_rows))
 
 
 def work_of(rows: Iterable[object]) -> set[tuple[str, str]]:

@@ -106,3 +106,32 @@ def test_the_drain_of_a_replaced_worker(
     caplog.set_level(logging.INFO)
     assert virtual_seconds_of(replace) == expected_s
     assert logged in caplog.text
+
+
+FINISHED = {"remote": 1, "state": "ESTABLISHED", "finished": True}  # with TLS, which sends no FIN at first
+HALF_CLOSED = {"remote": 2, "state": "FIN_WAIT_2", "finished": False}
+
+
+@pytest.mark.parametrize("who", ["daemon", "worker"])
+@pytest.mark.parametrize(
+    ("rows", "waits", "logged"),
+    [
+        ([FINISHED], False, "has cut 0 connections"),
+        ([FINISHED, HALF_CLOSED], True, "1 connections to services"),
+    ],
+)
+def test_a_finished_connection_holds_no_drain_open(who, rows, waits, logged, caplog, monkeypatch):
+    async def ask(what):
+        return {"oldest": rows[:1], "conns": rows, "work": []}[what]
+
+    async def run(now):
+        if who == "daemon":
+            await drain(node_with(lambda *_: rows), 20)
+        else:
+            process = Mock(session=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
+            await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, 0)._drain(process)
+
+    monkeypatch.setattr("juneau.node.workers.daemon.worker_lifecycle.version_of", str)
+    caplog.set_level(logging.INFO)
+    assert (virtual_seconds_of(run) == 20) == waits
+    assert logged in caplog.text
