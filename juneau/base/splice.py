@@ -1,7 +1,7 @@
 """Joins two TCP connections, with flow control, half-close and resets.
 
-Each of the two is a side: an asyncio protocol with its transport. `_Connection` holds the state that they
-share.
+Each of the two is a side: an asyncio protocol with its transport. `Splice` holds the state that they
+share. `juneau.services.relay` uses the same classes for connections that already have streams.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ async def splice(first: End, second: End) -> None:
 
     If one fails, or the call is cancelled, each peer that has not received all its data gets RST.
     """
-    connection = _Connection()
+    joined = Splice()
     loop = asyncio.get_running_loop()
     sockets = [each for each in (first, second) if not callable(each)]
     try:
@@ -35,13 +35,14 @@ async def splice(first: End, second: End) -> None:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for end in (first, second):
                 if callable(end):
-                    await end(partial(_Side, connection, None))
+                    await end(partial(Side, joined, None))
                 else:
-                    await loop.connect_accepted_socket(partial(_Side, connection, end), end)
-            await connection.ended.wait()
+                    await loop.connect_accepted_socket(partial(Side, joined, end), end)
+            await joined.ended.wait()
     finally:
-        for side in list(connection.sides):
-            is_complete = connection.at_eof - {side} and not side.transport.get_write_buffer_size()
+        for side in list(joined.sides):
+            has_got_eof = side.other is not None and side.other.at_eof
+            is_complete = has_got_eof and not side.transport.get_write_buffer_size()
             if side.sock is not None:
                 reset_on_close(side.sock, not is_complete)
             side.transport.abort()
@@ -49,89 +50,110 @@ async def splice(first: End, second: End) -> None:
             sock.close()
 
 
-class _Connection:
+class Splice:
+    """The state that the two sides share."""
+
     def __init__(self) -> None:
-        self.sides: list[_Side] = []
+        self.sides: list[Side] = []
         """The sides whose transports are open."""
-        self.early: list[Callable[[], object]] | None = []
+        self.early: list[Callable[[], object]] = []
         """The protocol callbacks that the first side got before the second was connected, as calls to make
-        then. It is None once both are connected.
+        then.
 
         They are queued because uvloop ignores an early `pause_reading`.
         """
-        self.at_eof: set[_Side] = set()
         self.ended = asyncio.Event()
         """This event is set when both transports have closed, or one has failed."""
+        self.error: BaseException | None = None
+        """The first error that has broken one of the connections."""
+
+    def join(self, first: Side, second: Side) -> None:
+        first.other = second
+        second.other = first
 
 
-class _Side(asyncio.Protocol):
+class Side(asyncio.Protocol):
     """The asyncio protocol of one of the two joined connections. It passes data, EOF, backpressure and errors
     on to the other.
     """
 
-    def __init__(self, connection: _Connection, sock: socket.socket | None) -> None:
-        self._connection = connection
+    def __init__(self, splice: Splice, sock: socket.socket | None) -> None:
+        self._splice = splice
         self.sock = sock
+        self.other: Side | None = None  # None until both are connected
+        self.at_eof = False
+        self.forwarded_bytes = 0
 
-    def _others(self) -> list[_Side]:
-        """Return a list that holds the other side if that side is open, and is empty otherwise."""
-        return [each for each in self._connection.sides if not (each is self or each.transport.is_closing())]
+    def _open_other(self) -> Side | None:
+        other = self.other
+        return None if other is None or other.transport.is_closing() else other
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        connection = self._connection
-        connection.sides.append(self)
-        if len(connection.sides) == 2:
+        splice = self._splice
+        splice.sides.append(self)
+        if len(splice.sides) == 2:
+            splice.join(*splice.sides)
             self.resume_writing()
-            early = connection.early
-            connection.early = None
-            for event in early or ():
-                event()
+            while splice.early:
+                splice.early.pop(0)()
 
     def data_received(self, data: bytes) -> None:
-        if self._connection.early is not None:
-            self._connection.early.append(partial(self.data_received, data))
+        other = self.other
+        if other is None:
+            self._splice.early.append(partial(self.data_received, data))
             self.transport.pause_reading()
-        for other in self._others():
+        elif not other.transport.is_closing():
+            self.forwarded_bytes += len(data)
             other.transport.write(data)
 
     def pause_writing(self) -> None:
-        for other in self._others():
+        if other := self._open_other():
             other.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        for other in self._others():
+        if other := self._open_other():
             other.transport.resume_reading()
 
     def eof_received(self) -> bool:
-        connection = self._connection
-        if connection.early is not None:
-            connection.early.append(self.eof_received)
-            return self.transport.can_write_eof()
-        connection.at_eof.add(self)
-        try:
-            for other in self._others():
-                if other.sock is not None:  # its data is complete
-                    reset_on_close(other.sock, False)
-                if other.transport.can_write_eof():
-                    other.transport.write_eof()
-                else:  # asyncio's TLS has no half-close
-                    other.transport.close()
-                if len(connection.at_eof) == 2:
-                    other.transport.close()
-                    self.transport.close()
-        except OSError:  # the client has reset the connection
-            connection.ended.set()
-        return self.transport.can_write_eof()
+        if self.other is None:
+            self._splice.early.append(self.eof_received)
+        elif not self.at_eof:  # a transport repeats its EOF after `resume_reading`
+            self.at_eof = True
+            self._pass_on_eof()
+        return self._can_half_close()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        connection = self._connection
-        connection.sides.remove(self)
-        if self in connection.at_eof and connection.sides:  # its data is complete, so deliver the rest
-            for other in self._others():
+    def _can_half_close(self) -> bool:
+        return self.transport.can_write_eof()  # asyncio's TLS cannot
+
+    def _pass_on_eof(self) -> None:
+        other = self._open_other()
+        if other is None:
+            return
+
+        try:
+            if other.sock is not None:  # its data is complete
+                reset_on_close(other.sock, False)
+            if other._can_half_close():
+                other.transport.write_eof()
+            else:
+                other.transport.close()
+            if other.at_eof:
+                other.transport.close()
+                self.transport.close()
+        except OSError as error:  # the client has reset the connection
+            self._splice.error = self._splice.error or error
+            self._splice.ended.set()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        splice = self._splice
+        splice.sides.remove(self)
+        splice.error = splice.error or exc
+        if self.at_eof and splice.sides:  # its data is complete, so deliver the rest
+            if other := self._open_other():
                 other.transport.close()
         else:
-            connection.ended.set()
+            splice.ended.set()
 
 
 def reset_on_close(sock: socket.socket, is_on: bool) -> None:

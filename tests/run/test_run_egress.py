@@ -94,7 +94,7 @@ async def test_data_before_a_close_is_delivered_although_the_sender_is_gone():
     with command:
         command.setblocking(False)
         await loop.sock_sendall(command, data)
-    await until(lambda: transports and transports[0][1]._connection.at_eof)
+    await until(lambda: transports and transports[0][1].at_eof)
     transports[0][0].abort()  # as `Keepalive` does
     reader, writer = await asyncio.open_connection(sock=server)
     with closing(writer):
