@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import cache
 from typing import Any, Final
+from weakref import WeakSet
 
 from juneau.netstack.aio.streams import StreamReader, StreamWriter
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT
@@ -14,7 +16,8 @@ from juneau.testing.network.scheduler.loop import CURRENT_BOOT
 UNDRAINED_BYTES: Final = 4096
 """How many bytes a handler may have written since its last `await writer.drain()`, not counting those of the
 current iteration of the event loop. With more, its next write raises ServiceDefect, unless the connection is
-closing.
+closing. A call of the transport's `get_write_buffer_size` counts as a `drain`, because a broker must not wait
+for one slow subscriber, and bounds its buffers with that method instead.
 """
 READS_AFTER_END: Final = 100
 """How often a handler may read from a connection that is at EOF or has failed. A further read raises
@@ -22,6 +25,8 @@ ServiceDefect.
 """
 OUTLIVED_S: Final = 60.0
 """The virtual seconds for which a handler may continue after its connection was lost."""
+_measured: Final[WeakSet[asyncio.WriteTransport]] = WeakSet()
+"""The transports whose `get_write_buffer_size` was called since the last write of their handler."""
 
 
 class ServiceDefect(AssertionError):
@@ -36,6 +41,7 @@ def watch(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     if boot is None or getattr(boot.host.network, "checks_handlers", True):
         reader.__class__ = _Reader
         writer.__class__ = _Writer
+        _watch_buffer_size(writer.transport)
 
 
 def defect(what: str) -> ServiceDefect:
@@ -47,6 +53,24 @@ def defect(what: str) -> ServiceDefect:
     if boot is not None:
         boot.host.network.fail(error)
     return error
+
+
+def _watch_buffer_size(transport: asyncio.WriteTransport) -> None:
+    transport_class: type = type(transport)
+    transport.__class__ = _watching_subclass(transport_class)
+
+
+@cache
+def _watching_subclass(transport_class: Any) -> type:
+    """Return a subclass of the stack's or of TLS's transport that adds its objects to `_measured`."""
+
+    def get_write_buffer_size(transport: asyncio.WriteTransport) -> int:
+        _measured.add(transport)
+        size: int = transport_class.get_write_buffer_size(transport)
+        return size
+
+    members = {"__slots__": (), "get_write_buffer_size": get_write_buffer_size}
+    return type(transport_class.__name__, (transport_class,), members)
 
 
 class _Writer(StreamWriter):
@@ -68,7 +92,15 @@ class _Writer(StreamWriter):
         await super().drain()
         self._undrained = self._undrained_before = 0
 
+    async def start_tls(self, *args: Any, **options: Any) -> None:
+        await super().start_tls(*args, **options)
+        _watch_buffer_size(self.transport)
+
     def _check(self, size: int) -> None:
+        if self.transport in _measured:
+            _measured.remove(self.transport)
+            self._undrained = self._undrained_before = 0
+
         loop: Any = asyncio.get_running_loop()
         if self._iteration != loop.iterations:
             self._iteration = loop.iterations
@@ -76,7 +108,8 @@ class _Writer(StreamWriter):
         if self._undrained_before > UNDRAINED_BYTES and not self.transport.is_closing():
             raise defect(
                 f"the handler wrote {self._undrained:,} bytes and continues without `await writer.drain()`:"
-                " if the client does not read, they fill the memory"
+                " if the client does not read, they fill the memory (if it must not wait, let it check"
+                " `writer.transport.get_write_buffer_size()` before it writes)"
             )
         self._undrained += size
 
