@@ -37,7 +37,7 @@ class Cache(VpcService, connects_to_pods=False):
 
         with closing(redis_writer):
             try:
-                await relay(reader, writer, redis_reader, redis_writer)
+                await forward_commands(reader, writer, redis_reader, redis_writer)
             except (EOFError, OSError, ValueError):  # one side has left, is too slow, or sends no RESP
                 self.events_of(self.vpc)["broken_sessions"] += 1
 
@@ -64,7 +64,7 @@ async def log_in(user, password):
     return reader, writer
 
 
-async def relay(reader, writer, redis_reader, redis_writer):
+async def forward_commands(reader, writer, redis_reader, redis_writer):
     """Forward one command and its reply after another, until the client leaves or the worker drains."""
     must_end = asyncio.create_task(wait_for_drain())
     next_command = asyncio.create_task(reader.readline())

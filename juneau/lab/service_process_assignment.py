@@ -15,7 +15,7 @@ from juneau.control.api.resources import Subnet, Vpc
 from juneau.node.workers.settings import ServiceOptions, normalized, why_one_worker
 from juneau.services.framework import VirtualService
 from juneau.services.load import NODE_DAEMON, LoadError, ServicePackage, load_package, own_services
-from juneau.services.members import has_app
+from juneau.services.members import has_app, has_listeners
 
 
 class ServicePlacement(NamedTuple):
@@ -115,7 +115,7 @@ def _has_only_handlers(service: VirtualService) -> bool:
     """
     if has_app(type(service)):
         return False
-    return bool(service.listeners()) and type(service).serve is VirtualService.serve
+    return bool(has_listeners(service)) and type(service).serve is VirtualService.serve
 
 
 def _clashes(services: Sequence[VirtualService]) -> Iterator[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
+from pathlib import Path
 from typing import Final, NamedTuple, cast
 from uuid import NAMESPACE_DNS, uuid4, uuid5
 
@@ -18,6 +19,7 @@ from juneau.model.cluster import ClusterView, Pod, Vpc
 from juneau.model.ids import VirtualAddr
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio.transport import is_finished
 from juneau.netstack.observer import complete_pieces
 from juneau.netstack.types import Link, TxPacket
 from juneau.node.stacks import Stacks
@@ -72,11 +74,13 @@ class LocalNode:
         maps: VipMaps | None = None,
         offer_port: Callable[[], int] = random_port,
         read_secret: Callable[[str], bytes] = secret_files.missing,
+        secret_path: Callable[[str], Path] = secret_files.missing,
     ) -> None:
         """Prepare a node for `services`. Raise ServiceError if they cannot be hosted.
 
         `maps` is told which ports are bound, in place of a node's BPF maps. `offer_port` chooses the port for
-        a server that asks for any free one. `read_secret` returns the value of a key of the service's Secret.
+        a server that asks for any free one. `read_secret` returns the value of a key of the service's Secret,
+        and `secret_path` its file.
         """
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
@@ -95,7 +99,12 @@ class LocalNode:
         )
         self._registry = Registry(maps or standalone.NoMaps(), self.stacks.get)
         self._host = ServiceHost(
-            self._registry, services, self.view, offer_port=offer_port, read_secret=read_secret
+            self._registry,
+            services,
+            self.view,
+            offer_port=offer_port,
+            read_secret=read_secret,
+            secret_path=secret_path,
         )
 
     def add_vpc(
@@ -148,10 +157,12 @@ class LocalNode:
     def _accepted_work(self) -> list[tuple[str, int]]:
         return self._host._accepted_work()
 
-    def _connection_rows(self) -> list[dict[str, str]]:
-        """Return a row with the state of each TCP connection of the services."""
+    def _connection_rows(self) -> list[dict[str, bool]]:
+        """Return a row for each TCP connection of the services, which says whether it is finished."""
         return [
-            {"state": each.state.name} for _, stack in self.stacks for each in stack.stack.tcp.connections()
+            {"finished": is_finished(each)}
+            for _, stack in self.stacks
+            for each in stack.stack.tcp.connections()
         ]
 
     async def close(self) -> None:

@@ -203,10 +203,10 @@ class _Worker(standalone.NoMaps):
             self._reported = ports
             self._tell("ports", self._service.name, ports, dict(members.claim_of(self._service).pod_env))
 
-    def _read_secret(self, key: str) -> bytes:
+    def _secret_directory(self, key: str) -> Path:
         if not self._config.secret:
             secret_files.missing(key)
-        return secret_files.read(key, Path(self._config.secret))
+        return Path(self._config.secret)
 
     async def _serve(self, service: VirtualService) -> None:
         contain_exits(asyncio.get_running_loop())
@@ -216,7 +216,8 @@ class _Worker(standalone.NoMaps):
             offload=self._config.offload,
             maps=self,
             offer_port=self._offer_port,
-            read_secret=self._read_secret,
+            read_secret=lambda key: secret_files.read(key, self._secret_directory(key)),
+            secret_path=lambda key: secret_files.locate(key, self._secret_directory(key)),
         )
         fd = self._config.capture_fd
         if fd is not None:

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from juneau.model.virtual_service_settings import ServiceSettings
 
 _T = TypeVar("_T")
+_Method = TypeVar("_Method", bound=Callable[..., Any])
 _Settings_co = TypeVar("_Settings_co", covariant=True)
 
 FIRST_FOREIGN_ID: Final = 1000
@@ -115,6 +116,7 @@ class ServiceContext:
     address, the source address that identifies a Pod in another VPC. The built-in service that tells a
     backend who has called it reads them. It is None if this process cannot read BPF maps.
     """
+    secret_path: Callable[[str], Path] = missing
 
 
 HANDLER_OFFSET: Final = 3
@@ -209,10 +211,38 @@ class _Default(Generic[_T]):
         def __set__(self, service: VirtualService, value: _T) -> None: ...
 
 
+class _UnlessTaken:
+    """A method whose name existing services may already use for something else.
+
+    An ordinary method would hide the member of a mixin that follows our class among the bases. And a
+    dataclass would take it for the default value of its field with this name.
+    """
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, service: VirtualService | None, owner: type[VirtualService]) -> Any:
+        name = self._method.__name__
+        later_bases = super(VirtualService, owner if service is None else service)
+        if hasattr(later_bases, name):
+            return getattr(later_bases, name)
+        if service is None and not owner.__module__.startswith("juneau."):
+            raise AttributeError(f"{owner.__name__}.{name} is a method of its objects only")
+        return self._method.__get__(service, owner)
+
+
+def _unless_taken(method: _Method) -> _Method:
+    return typing.cast(_Method, _UnlessTaken(method))
+
+
+class NotRunningYet(AttributeError):
+    """A service has used a member that needs its node, such as `read_secret`, before it was hosted."""
+
+
 def _assigned_context(service: VirtualService) -> ServiceContext:
     context: ServiceContext | None = getattr(service, "context", None)
     if context is None:
-        raise AttributeError(
+        raise NotRunningYet(
             f"service {service.name} is not running yet (use read_secret, settings_of, events_of and view"
             " from `start` on, not in `__init__`)"
         )
@@ -386,6 +416,15 @@ class VirtualService:
         The value may be rotated at any time, so do not keep it.
         """
         return self._juneau_context.read_secret(key)
+
+    @_unless_taken
+    def secret_path(self, key: str) -> Path:
+        """Return the path of the file that holds the value under `key` in this package's Secret, for a
+        library that takes only file names. Raises KeyError if there is no such Secret or key.
+
+        The path stays the same when the value is rotated. Use it from `start` on, or in `listeners`.
+        """
+        return self._juneau_context.secret_path(key)
 
     def applies_to(self, subnet: Subnet, vpc: Vpc) -> bool:
         """Return whether the service runs in `subnet`. Override it to choose Subnets.

@@ -20,6 +20,7 @@ from juneau.model.addressing import InstalledService
 from juneau.model.cluster import Subnet
 from juneau.model.ids import Mac
 from juneau.services.framework import (
+    NotRunningYet,
     ServiceContext,
     VirtualService,
     VpcService,
@@ -46,6 +47,16 @@ def set_context(service: VirtualService, context: ServiceContext) -> None:
 
 def has_app(service_class: type[VirtualService]) -> bool:
     return issubclass(service_class, VpcService) and service_class._juneau_app is not None
+
+
+def has_listeners(service: VirtualService) -> bool | None:
+    """Return whether a service that is not hosted yet declares any port. Return None if its `listeners` can
+    tell only on a node, for example because it loads a certificate from the Secret.
+    """
+    try:
+        return bool(service.listeners())
+    except NotRunningYet:
+        return None
 
 
 def id_of(service: VirtualService) -> int:

@@ -23,7 +23,7 @@ class Keyed(VirtualService):
 
     async def handle_tcp(self, reader, writer):
         most = self.settings_of(writer.get_extra_info("tenant")).most_names
-        writer.write(b"%d %s" % (most, self.read_secret("key")))
+        writer.write(b"%d %s %s" % (most, self.read_secret("key"), self.secret_path("key").read_bytes()))
 """
 LOCAL = "--local", "--local-port=0", "--exec=curl -s telnet://127.0.0.1:$JUNEAU_PORT </dev/null"
 IN_LAB = f"--name=t{secrets.token_hex(4)}", "--exec=curl -s telnet://10.80.0.5:80 </dev/null"
@@ -49,7 +49,7 @@ def test_a_service_that_is_off_by_default_gets_its_settings_and_its_secret(code,
     (code / "keys").mkdir()
     (code / "keys/key").write_text("sesame")
     done = serve(code, "keyed.py:Keyed", "--setting=mostNames=7", "--service-secret=keys", *where)
-    assert done.stdout == "7 sesame", done.stderr
+    assert done.stdout == "7 sesame sesame", done.stderr
     assert "warning" not in done.stderr.lower()
 
 

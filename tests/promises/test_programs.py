@@ -620,3 +620,45 @@ def test_a_vpc_is_made_from_positional_arguments():
     vpc = Vpc("blue", 2, "nat", True, pool, {}, True, "None", False, "first-uid")
 
     assert (vpc.endpoint_pool, vpc.api_server, vpc.storage_key) == (pool, True, "first-uid")
+
+
+# Handlers
+
+
+def test_a_handler_gets_a_whole_burst_although_its_client_resets_right_after_it():
+    counted = []
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            async for line in reader:
+                counted.append(line)
+
+    async def publish():
+        _, writer = await asyncio.open_connection("shop", 7000)
+        await asyncio.sleep(1)
+        writer.write(b"1\n" * 5_000)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+        writer.close()
+        await asyncio.sleep(1)
+
+    with ServiceNetwork(Shop) as net:
+        net.run(publish(), on=net.pod("blue"))
+    assert len(counted) == 5_000
+
+
+def test_a_service_has_its_own_secret_path_and_its_own_vpc_in_the_log(caplog):
+    class Paths:
+        secret_path = "/etc/shop/key"
+
+    class Shop(VpcService, Paths):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            logging.getLogger("shop").warning("login", extra={"juneau_vpc": "mine"})
+            writer.write(self.secret_path.encode())
+
+    with ServiceNetwork(Shop) as net:
+        assert net.run(ask("shop"), on=net.pod("blue")) == b"/etc/shop/key"
+    assert [record.juneau_vpc for record in caplog.records] == ["mine"]

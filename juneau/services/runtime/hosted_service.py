@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from contextvars import Context
 from functools import partial
 from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Final, NamedTuple, cast
 from typing import Protocol as Interface
 
@@ -240,6 +241,11 @@ class HostedService:
         value = read(key)
         self.upstreams.add_secret(value)
         return value
+
+    def secret_path(self, locate: Callable[[str], Path], key: str) -> Path:
+        path = locate(key)
+        self.upstreams.add_secret(path.read_bytes())  # a library may read a server's address from the file
+        return path
 
     def on_sent_to_node(self, host: object) -> None:
         """Report it if a third-party service sends to a client Pod's address from a socket of no VPC.

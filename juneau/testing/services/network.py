@@ -50,6 +50,7 @@ from juneau.testing.network.scheduler.deterministic_task_hashes import describe
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, is_on_crashed_host
 from juneau.testing.services import state_variable
 from juneau.testing.services.node import Cluster, Node, PodPath, new_worker
+from juneau.testing.services.secret_directory import SecretDirectory
 from juneau.testing.services.sources import ServiceSource
 
 CIDR: Final = "10.80.0.0/24"
@@ -66,6 +67,13 @@ class _Loop(ServiceLoop, NetworkLoop):  # type: ignore[misc]
     """The simulated event loop of a `ServiceNetwork`. As in a real node's worker process, a socket that a
     service opens is on the stack of the VPC that it serves.
     """
+
+    secret_directory: SecretDirectory | None = None
+
+    def _poll(self) -> None:
+        if self.secret_directory is not None:
+            self.secret_directory.update()  # a service may have kept a path, and the test changed its value
+        super()._poll()
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, **options)
@@ -114,9 +122,10 @@ class ServiceNetwork(Network):
         names of services to their link-local addresses.
         """
         self.secrets = dict(secrets or {})
-        """The secrets that services get from their method `read_secret`, by key. Change an entry to rotate a
-        secret.
+        """The secrets that services get from their methods `read_secret` and `secret_path`, by key. Change
+        an entry to rotate a secret.
         """
+        self._secret_directory = SecretDirectory(lambda: self.secrets)
         self.identities: dict[Host, PodIdentity | None] = {}
         """The identity (namespace, name, ServiceAccount, labels …) that services see for each Pod's host.
         With None, they cannot identify that Pod. Replace an entry to change what they see.
@@ -135,6 +144,7 @@ class ServiceNetwork(Network):
             self.state_dir = self._make_state_dir(state_dir)
             """The `state_dir` of the services on the first node. The default is temporary."""
             self._undo.callback(setattr, readiness.OF_PROCESS, "reason", "")  # the next test starts ready
+            self._undo.callback(self._secret_directory.close)
             self._prepare(hides_arguments=False)
             with new_worker():
                 self._start(services, options)
@@ -179,6 +189,8 @@ class ServiceNetwork(Network):
         self._errors = _ErrorFilter(self)
         super().__init__(**{"mtu": Link().mtu, **options})
         self.loop.set_exception_handler(self._on_loop_error)
+        assert isinstance(self.loop, _Loop)
+        self.loop.secret_directory = self._secret_directory
         self.node = self._add_node(_FIRST_NODE, self.state_dir, self.view, self._sources)
         self.node._host_services(instances)
         self.metrics = self.node.metrics
@@ -211,7 +223,14 @@ class ServiceNetwork(Network):
         return node
 
     def _add_node(self, name: str, state_dir: Path, view: ClusterView, sources: list[ServiceSource]) -> Node:
-        cluster = Cluster(self._link_local, self._read_secret, self._paths, self._random_of, self._update)
+        cluster = Cluster(
+            self._link_local,
+            self._read_secret,
+            self._secret_directory.locate,
+            self._paths,
+            self._random_of,
+            self._update,
+        )
         create = partial(Node, cluster=cluster, state_dir=state_dir, view=view, sources=sources)
         self.nodes[name] = cast(Node, self._add_host(name, self._addresses(()), self._names, create=create))
         return self.nodes[name]

@@ -40,6 +40,7 @@ class Cluster(NamedTuple):
 
     link_local: Mapping[str, IPv4Address]
     read_secret: Callable[[str], bytes]
+    secret_path: Callable[[str], Path]
     paths: Mapping[str, PodPath]
     """The `PodPath` of each Pod, by the name of the Pod's host. A `PodPath` tells services which Pod has sent
     a packet.
@@ -97,8 +98,9 @@ class Node(Host):
         """Begin a drain, as an upgrade does: set `get_draining()` for this node's services, and let
         applications end their connections. Between two runs, it takes effect when the next one begins.
 
-        No other worker takes over, so new connections reach the same services, and nothing is cut. `crash`
-        and `restart` give the node new services.
+        No other worker takes over, so new connections reach the same services, and nothing is cut. This also
+        means that a test cannot show what a successor changes, such as which worker gets the packets for a
+        port that a handler has opened. Try that in a lab. `crash` and `restart` give the node new services.
         """
         if not self._is_running:
             raise Misuse(f"begin_drain: node {self.name} is down")
@@ -126,6 +128,7 @@ class Node(Host):
             link_local=self._cluster.link_local,
             serves_vpc=lambda vpc_id: vpc_id not in self._emptied_vpcs,
             read_secret=self._cluster.read_secret,
+            secret_path=self._cluster.secret_path,
         )
         self._is_running = True
 

@@ -1,0 +1,31 @@
+"""While an old worker drains, both workers reach Pods, and connections that are finished do not count."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.lab.labcli import TWO_VPCS, pod
+from tests.self_signed import certificate
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+
+def test_both_workers_keep_their_flows_and_the_drain_ends_with_its_last_session(lab):
+    (lab.folder / "code").mkdir()
+    source = lab.write(Path(__file__).with_name("two_workers_service.py").read_text(), "code/shop.py")
+    certificate(lab.folder / "secret", "shop")
+    options = f"--service={source}:Shop", f"--service-secret=shop={lab.folder}/secret", "--reload"
+    lab.up(TWO_VPCS + pod("client", "blue"), *options)
+
+    with lab.start_in_pod("client", sys.executable, source, source, stdin=subprocess.PIPE) as client:
+        assert client.stdout.readline() == "only idle connections are left\n", client.stderr.read()
+        wait_until(lambda: "drain" in lab.log())
+        _, errors = client.communicate("\n", timeout=60)
+        assert client.returncode == 0, errors
+
+    assert "the drain has cut 0 connections" in lab.log()
+    assert "still run" not in lab.log()
+    assert "bpf.port_in_drain" in lab.ok("drops", "--all")
