@@ -14,7 +14,7 @@ from typing import ClassVar
 
 import aiohttp
 from aiohttp import web
-from hypothesis import settings
+from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, consumes, run_state_machine_as_test
 from websockets.asyncio.client import connect
@@ -116,7 +116,13 @@ class Downloads(NetworkMachine):
 
 
 def main(class_name: str) -> None:
-    given = settings(max_examples=EXAMPLES, deadline=None, database=None, derandomize=True)
+    given = settings(
+        max_examples=EXAMPLES,
+        deadline=None,
+        database=None,
+        derandomize=True,
+        phases=[Phase.generate, Phase.shrink],
+    )
     findings = []
     try:
         run_state_machine_as_test(globals()[class_name], settings=given)

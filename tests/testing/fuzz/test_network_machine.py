@@ -625,6 +625,24 @@ def test_a_method_with_hypothesis_own_decorator_is_refused_before_it_reaches_the
         shouting(wrong=method)()
 
 
+def test_a_precondition_cannot_reach_a_real_program_at_the_servers_address():
+    def connects(self):
+        with socket.socket() as sock:
+            sock.connect((self.address, self.port))
+        return True
+
+    with socket.create_server(("127.0.0.1", 0)) as real:
+        address = real.getsockname()
+        server = functools.partial(asyncio.start_server, shout, *address)
+        error, _ = smallest_failure(shouting(server=server, wrong=precondition(connects)(rule()(plain))))
+        assert isinstance(error, FuzzError)
+        assert "preconditions and strategies run outside the simulated network" in str(error)
+        real.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            real.accept()
+        socket.create_connection(address).close()  # the guard has ended with the example
+
+
 def test_a_socket_in_c_fails_the_example_before_it_sends():
     with socket.create_server(("127.0.0.1", 0)) as real, example_of(Shout) as machine:
         address = real.getsockname()

@@ -23,6 +23,7 @@ from hypothesis.errors import HypothesisException, StopTest
 
 from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.types import SECOND
+from juneau.testing.fuzz.async_rules import real_network_guard
 from juneau.testing.fuzz.async_rules.faults import Faults
 from juneau.testing.fuzz.exceptions import summarize
 from juneau.testing.fuzz.run import FLIGHT_S
@@ -56,6 +57,7 @@ class Example:
         self.pods: dict[str, Host] = {}
         """The Pod on which rules run in each VPC, by the VPC's name."""
 
+        real_network_guard.refuse_port(None)  # an earlier machine's `teardown` may not have been called
         with patch_process():
             self.bed = Testbed(target, 0, date=date, capture=None, first_vpc=vpcs[0] if vpcs else "")
         self.net = self.bed.net
@@ -73,6 +75,7 @@ class Example:
         self.faults = Faults(self.bed, self.clients)
         # All async steps share one task, because a task group must end in the task that began it.
         self._task = FixtureTask(self.clients[0], name, {})
+        real_network_guard.refuse_port(self.bed.port)
 
     def _record_packets(self) -> Recording:
         if not isinstance(self.net._capture, Recording):  # juneau's pytest plugin may record already
@@ -184,6 +187,7 @@ class Example:
     def close(self, *, has_failed: bool) -> None:
         """Stop the server. Raise its exception, unless that would hide why the example has failed."""
         __tracebackhide__ = True
+        real_network_guard.refuse_port(None)
         try:
             with self._patched():
                 if self._has_started:
@@ -212,7 +216,7 @@ class Example:
 
         # A handler of ours would miss the records of loggers that do not propagate, such as uvicorn's.
         patch = AttributePatch(logging.Logger, "filter", observed)
-        with patch_process() as undo:
+        with real_network_guard.suspended(), patch_process() as undo:
             patch.apply()
             undo.callback(patch.undo)
             yield

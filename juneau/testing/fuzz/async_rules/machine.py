@@ -130,7 +130,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
     """
     faults: ClassVar[Collection[str] | None] = None
     """The names of the built-in rules to use. The default is "split", "loss", "delay" and "pause", and for a
-    UDP server the last two. The model must expect failed calls if you add "reset" or "outage".
+    UDP server "delay" and "pause". The model must expect failed calls if you add "reset" or "outage".
     """
     pauses_s: ClassVar[Sequence[float]] = 0.1, 7, 61
     """The virtual seconds that the fault "pause" chooses from."""
