@@ -9,7 +9,7 @@ SERVER = "postgres.data.svc.cluster.local", 5432
 
 class PgProxy(VpcService, connects_to_pods=False):
     tcp_ports = (5432,)
-    tcp_limits = TcpLimits(connections=20, connections_per_client=10)  # each takes one of the server's
+    tcp_limits = TcpLimits(connections=40, connections_per_client=20)  # each takes one of the server's
     pod_env = {"PGHOST": "{address}"}
 
     async def handle_tcp(self, reader, writer):

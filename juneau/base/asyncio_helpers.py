@@ -24,6 +24,20 @@ def silent(_: str) -> None:
     pass
 
 
+def is_uvloop_tls(transport: asyncio.BaseTransport) -> bool:
+    return type(transport).__module__.startswith("uvloop") and hasattr(transport, "set_read_buffer_limits")
+
+
+def keep_tls_data_until_read(transport: Any) -> None:
+    """Prevent a TLS transport of uvloop from losing the end of its data. Other transports stay unchanged.
+
+    While its protocol has paused reading, such a transport still reads up to 256 KiB from its socket. If it
+    then reads the peer's FIN, it discards all that. With a limit of one byte, it stops reading instead.
+    """
+    if is_uvloop_tls(transport) and not transport.is_closing():
+        transport.set_read_buffer_limits(high=1, low=0)
+
+
 async def until(condition: Callable[[], bool]) -> None:
     """Poll until `condition` holds."""
     while True:

@@ -172,4 +172,5 @@ def _problems(error: ValidationError) -> Iterator[Problem]:
             case "missing":  # its input is the whole group of fields, which is not the cause
                 yield Problem(field, "missing")
             case _:
-                yield Problem(field, f"{each['msg'][:1].lower()}{each['msg'][1:]}, not {each['input']!r:.80}")
+                message = each["msg"].removesuffix(".")
+                yield Problem(field, f"{message[:1].lower()}{message[1:]}, not {each['input']!r:.80}")

@@ -11,8 +11,14 @@ import errno
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from juneau.base.asyncio_helpers import is_uvloop_tls, keep_tls_data_until_read
 from juneau.base.splice import Side, Splice, reset_on_close
-from juneau.netstack.aio.asyncio_internals import is_writing_paused, plain_transport, take_unread
+from juneau.netstack.aio.asyncio_internals import (
+    is_writing_paused,
+    plain_transport,
+    take_unread,
+    transport_paused_by,
+)
 
 Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -40,10 +46,11 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
     peer reads slowly, TCP's flow control slows down the other peer.
 
     If a peer closes its sending side, the other peer gets EOF and can still answer. TLS has no such
-    half-close in asyncio, so with TLS on either side an EOF ends both directions.
+    half-close in asyncio, so with TLS on either side an EOF ends both directions, and a later answer is lost.
 
     If one connection breaks, the other is reset, so that its peer does not take a part of the data for the
-    whole. The result then has the error, which is not raised. If the call is cancelled, both are reset.
+    whole. The result then has the error, which is not raised. If the call is cancelled, both are reset. If
+    the process dies, the upstream server gets a reset too.
     """
     if _transport_of("client", client) is _transport_of("upstream", upstream):
         raise ValueError("relay: client and upstream are the same connection")
@@ -79,9 +86,9 @@ class _StreamSide(Side):
     """A flag that lets the stack pass its received pieces without joining them."""
 
     def __init__(self, splice: Splice, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        super().__init__(splice, None)
-        self._reader = reader
         self.transport: Any = writer.transport
+        super().__init__(splice, _kernel_socket(self.transport))
+        self._reader = reader
         splice.sides.append(self)
 
         # A closing transport may have reported its end already, so a new protocol might never learn of it.
@@ -89,12 +96,18 @@ class _StreamSide(Side):
         if not self.transport.is_closing():
             self._replaced = self.transport.get_protocol()
             self.transport.set_protocol(self)
+            keep_tls_data_until_read(self.transport)
+            if self.sock is not None:
+                reset_on_close(self.sock, True)  # also if this process dies: FIN would hide a cut upload
 
     def pass_on_earlier_data(self) -> None:
         """Forward what the reader holds, and go on reading unless the other side has no room."""
         assert isinstance(self.other, _StreamSide)
+        paused = transport_paused_by(self._reader)
         data = take_unread(self._reader)
         if not self.transport.is_closing():
+            if paused is not None and paused is not self.transport:
+                paused.resume_reading()
             # The other transport does not repeat a `pause_writing` that its former protocol has got.
             if is_writing_paused(self.other._replaced):
                 self.transport.pause_reading()
@@ -108,10 +121,7 @@ class _StreamSide(Side):
         if self._reader.at_eof():
             self.eof_received()
         if self._replaced is None:
-            error = self._reader.exception()
-            if error is None and not self._reader.at_eof():
-                error = ConnectionAbortedError(errno.ECONNABORTED, "the connection was closed before relay")
-            self.connection_lost(error)
+            self.connection_lost(self._reader.exception())
 
     def pause_writing(self) -> None:
         super().pause_writing()
@@ -123,10 +133,29 @@ class _StreamSide(Side):
         if self._replaced is not None:
             self._replaced.resume_writing()
 
+    def eof_received(self) -> bool:
+        if self.sock is not None and not self._can_half_close():
+            reset_on_close(self.sock, False)  # TLS closes the connection now, and its peer has ended in order
+        return super().eof_received()
+
     def connection_lost(self, exc: BaseException | None) -> None:
-        super().connection_lost(exc)
+        error = exc
+        if exc is None and not self.at_eof:
+            if is_uvloop_tls(self.transport):
+                super().eof_received()  # unlike asyncio, uvloop does not report a FIN without close_notify
+            elif self.other is not None and not self.other.at_eof:
+                error = ConnectionAbortedError(errno.ECONNABORTED, "other code has closed the connection")
+
+        super().connection_lost(error)
         if self._replaced is not None:
             self._replaced.connection_lost(exc)  # type: ignore[arg-type]
+
+
+def _kernel_socket(transport: asyncio.Transport) -> Any:
+    """Return the socket of an open connection in the kernel. Return None for a connection of a stack."""
+    if transport.is_closing() or hasattr(plain_transport(transport), "reset"):
+        return None
+    return transport.get_extra_info("socket")
 
 
 def _reset(transport: asyncio.Transport) -> None:

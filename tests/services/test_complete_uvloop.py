@@ -249,3 +249,40 @@ def test_a_write_after_write_eof_is_still_a_mistake(run):
 
     with prepare(None, hides_arguments=False, patches_sockets=False):
         run(main())
+
+
+@pytest.mark.parametrize("uses_start_tls", [False, True])
+def test_a_slow_reader_gets_all_that_a_tls_server_has_sent_before_its_fin(run, tls, uses_start_tls):
+    def serve():
+        with tls[0].wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.sendall(DATA[:300_000])
+
+    class Paused(asyncio.Protocol):
+        received = 0
+
+        def data_received(self, data):
+            self.received += len(data)
+
+        def connection_lost(self, exc):
+            is_lost.set()
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        serving = loop.run_in_executor(None, serve)
+        options = {} if uses_start_tls else {"ssl": tls[1], "server_hostname": "localhost"}
+        transport, protocol = await loop.create_connection(Paused, *listener.getsockname(), **options)
+        if uses_start_tls:
+            transport = await loop.start_tls(transport, protocol, tls[1], server_hostname="localhost")
+
+        while not is_lost.is_set():
+            transport.pause_reading()
+            await asyncio.sleep(0.02)
+            if not is_lost.is_set():
+                transport.resume_reading()
+                await asyncio.sleep(0)
+        await serving
+        return protocol.received
+
+    is_lost = asyncio.Event()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert run(main()) == 300_000

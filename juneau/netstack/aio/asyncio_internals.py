@@ -154,6 +154,14 @@ def take_unread(reader: asyncio.StreamReader) -> bytes:
     return data
 
 
+def transport_paused_by(reader: asyncio.StreamReader) -> asyncio.Transport | None:
+    """Return the transport that the reader has paused, or None. After `StreamWriter.start_tls`, that is the
+    transport below TLS in some versions of Python.
+    """
+    internals = cast(ReaderInternals, reader)
+    return internals._transport if internals._paused else None
+
+
 def read_limit(reader: asyncio.StreamReader) -> int:
     limit: int = reader._limit  # type: ignore[attr-defined]
     return limit

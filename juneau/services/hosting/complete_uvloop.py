@@ -3,7 +3,8 @@
 tests/services/test_complete_uvloop.py compares the two loops.
 
 This module adds `sendfile`, `sock_sendfile`, `sock_sendto`, `sock_recvfrom`, `happy_eyeballs_delay`, and all
-arguments of subprocesses, such as `process_group`. These differences remain:
+arguments of subprocesses, such as `process_group`. It also keeps a TLS connection from losing its last bytes
+while reading is paused. These differences remain:
 
 - `sendfile` copies the file in blocks, and does not refuse a `write` meanwhile.
 - `loop.time()` has a resolution of one millisecond.
@@ -22,6 +23,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, wraps
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
+from juneau.base.asyncio_helpers import keep_tls_data_until_read
 from juneau.base.import_patches import Patch
 from juneau.netstack.aio import asyncio_internals
 from juneau.netstack.aio.server import ProtocolFactory
@@ -52,7 +54,17 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
 
     # Connections
 
-    async def create_connection(  # type: ignore[override]
+    async def create_connection(self, *args: Any, **options: Any) -> Connection:  # type: ignore[override]
+        transport, protocol = await self._connect(*args, **options)
+        keep_tls_data_until_read(transport)
+        return transport, protocol
+
+    async def start_tls(self, *args: Any, **options: Any) -> asyncio.Transport | None:
+        transport = await super().start_tls(*args, **options)
+        keep_tls_data_until_read(transport)
+        return transport
+
+    async def _connect(
         self,
         protocol_factory: ProtocolFactory,
         host: Any = None,

@@ -4,6 +4,7 @@ import asyncio
 import os
 import socket
 import struct
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -195,6 +196,83 @@ async def test_a_cancellation_resets_both(connect, tls_sides):
     assert await proxy.client.is_reset()
     assert await proxy.server.is_reset()
     assert relaying.cancelled()
+
+
+@pytest.fixture
+def tls_server(tls):
+    """A server that sends DATA and FIN at once, as most servers do. asyncio's would wait for close_notify."""
+
+    def serve(listener, sends_close_notify):
+        with tls.server.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.sendall(DATA)
+            if sends_close_notify:
+                connection.setblocking(False)
+                with suppress(OSError):
+                    connection.unwrap()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
+        listener.settimeout(60)
+
+        def start(sends_close_notify):
+            thread.submit(serve, listener, sends_close_notify)
+            return listener.getsockname()
+
+        yield start
+
+
+@pytest.mark.parametrize("connect", ["stack-kernel"], indirect=True)
+@pytest.mark.parametrize("sends_close_notify", [False, True])
+@pytest.mark.parametrize("uses_start_tls", [False, True])
+async def test_a_slow_client_gets_the_last_bytes_of_a_tls_server(
+    connect, tls, tls_server, sends_close_notify, uses_start_tls
+):
+    proxy = await connect()
+    proxy.of_client.writer.transport.set_buffer_sizes(send=10_000)
+    address = tls_server(sends_close_notify)
+    if uses_start_tls:
+        upstream = await asyncio.open_connection(*address)
+        await upstream[1].start_tls(tls.client, server_hostname="service.test")
+        await asyncio.sleep(0.05)  # the reader fills, and pauses the transport that it knows
+    else:
+        upstream = await asyncio.open_connection(*address, ssl=tls.client, server_hostname="service.test")
+    relaying = asyncio.create_task(relay(proxy.of_client, upstream))
+
+    received = bytearray()
+    while piece := await proxy.client.reader.read(65_536):
+        received += piece
+        await asyncio.sleep(0.002)
+    assert len(received) == len(DATA)
+    proxy.client.writer.close()
+    assert (await relaying).to_client == len(DATA)
+
+
+@pytest.mark.parametrize("connect", ["stack-kernel"], indirect=True)
+async def test_the_server_gets_a_reset_if_the_process_dies_before_the_clients_eof(connect):
+    def resets_on_close():
+        linger = proxy.of_upstream.writer.get_extra_info("socket").getsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, 8
+        )
+        return struct.unpack("ii", linger) == (1, 0)
+
+    proxy = await connect()
+    relaying = proxy.start()
+    await asyncio.sleep(0)
+    assert resets_on_close()
+
+    proxy.client.writer.write_eof()
+    await proxy.server.reader.read()
+    assert not resets_on_close()
+    proxy.server.writer.close()
+    await relaying
+
+
+async def test_a_connection_that_other_code_closes_is_an_error(connect):
+    proxy = await connect()
+    relaying = proxy.start()
+    await asyncio.sleep(0)
+    proxy.of_upstream.writer.close()
+    assert await proxy.client.is_reset()
+    assert isinstance((await relaying).error, ConnectionAbortedError)
 
 
 async def test_wrong_arguments_are_named_and_change_nothing(connect):

@@ -161,7 +161,7 @@ def refusing(error):
         ),
         (PydanticCustomError("value_error", "No email"), "no email, not 'x'"),
         (PydanticCustomError("value_error", "No email: {error}", {"error": 3}), "no email: 3, not 'x'"),
-        (PydanticCustomError("own_type", "Unknown"), "unknown, not 'x'"),
+        (PydanticCustomError("own_type", "Unknown."), "unknown, not 'x'"),
         (PydanticKnownError("missing"), "missing"),
     ],
 )
