@@ -2,13 +2,13 @@
 
 import asyncio
 import ssl
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
 
 import pytest
 
-from juneau.services import VirtualService, VpcService
+from juneau.services import ServiceError, VirtualService, VpcService
 from juneau.testing.services import ServiceNetwork
 from tests.doc_blocks import block
 from tests.self_signed import certificate
@@ -110,3 +110,23 @@ def test_a_services_own_member_of_that_name_wins():
     assert WithAttribute().secret_path == "/assigned"
     assert WithField("/given", 1).secret_path == "/given"
     assert [field.name for field in fields(WithField)] == ["secret_path", "port"]
+
+
+def test_a_certificate_that_arrives_late_is_used_without_a_restart(hello, tmp_path):
+    hello.offset = 5
+    public, private = certificate(tmp_path, "hello")
+    with ServiceNetwork(
+        hello, secrets={"tls.crt": public.read_bytes(), "tls.key": private.read_bytes()}, may_raise=KeyError
+    ) as net:
+        pod = net.pod("blue")
+        net.run(asyncio.sleep(1), on=pod)
+        key = net.secrets.pop("tls.key")
+        net.node.crash()
+        with suppress(KeyError, ServiceError):
+            net.node.restart()
+            net.run(asyncio.sleep(5), on=pod)
+
+        net.secrets["tls.key"] = key
+        net.run(asyncio.sleep(60), on=pod, timeout=600)
+        tls = {"ssl": ssl.create_default_context(cafile=public), "server_hostname": "hello"}
+        assert net.run(ask("10.80.0.5", 443, **tls), on=pod) == b"hello over TLS\n"

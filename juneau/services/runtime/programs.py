@@ -64,6 +64,8 @@ class StartAndStop(ForWorker):
         # Servers that `start` opens are recorded in `self.servers`. Its outgoing sockets reach no Pod.
         with self.servers.entered(), as_start():
             await self._service.start()
+        # `listeners` may need a key that the Secret does not have yet. If it fails here, it is tried again.
+        self._service.listeners()
 
         # Once the service has started, its `stop` may take as long as the process lives.
         self.stop_timeout_s = None
