@@ -151,7 +151,7 @@ class _StreamSide(Side):
             self._replaced.connection_lost(exc)  # type: ignore[arg-type]
 
 
-def _kernel_socket(transport: asyncio.Transport) -> Any:
+def _kernel_socket(transport: asyncio.BaseTransport) -> Any:
     """Return the socket of an open connection in the kernel. Return None for a connection of a stack."""
     if transport.is_closing() or hasattr(plain_transport(transport), "reset"):
         return None
