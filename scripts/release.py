@@ -39,6 +39,7 @@ helm upgrade --install juneau juneau-{version}.tgz --namespace juneau-system --v
 
 docs/operate/install.md explains the values. The image is `{repository}@{digest}`.
 `juneau-tenant-{version}.tgz` is the chart of docs/operate/tenants.md.
+`juneau_credential_proxy-{version}-py3-none-any.whl` is the package of docs/operate/credential-proxy.md.
 
 ## Changes
 {changes}"""

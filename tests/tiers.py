@@ -24,6 +24,7 @@ SMOKE = {
 """In the fast tier, however long they take."""
 NEEDS_FULL_SETUP = {
     "bench",
+    "docs/test_credential_proxy.py",
     "docs/test_site.py",
     "e2e",
     "foreign",

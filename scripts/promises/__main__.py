@@ -15,7 +15,12 @@ from scripts.promises import ROOT, commands, lab, python_api, releases, schemas,
 
 RELEASES: Final = ROOT / "tests/promises/releases"
 EXCEPTIONS: Final = "exceptions.txt"
-_DESCRIBED: Final = {"commands": commands.observe, "chart": schemas.chart, "resources": schemas.resources}
+_DESCRIBED: Final = {
+    "commands": commands.observe,
+    "chart": schemas.chart,
+    "resources": schemas.resources,
+    "credential-proxy": commands.credential_proxy,
+}
 
 
 def record(release: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pkgutil
+import sys
 import tomllib
 from collections.abc import Iterator
 from enum import Enum
@@ -10,7 +11,7 @@ from typing import Any, Final
 
 import typer.main
 
-from scripts.promises import ROOT, Entries
+from scripts.promises import ROOT, Entries, schemas
 
 _APPS: Final = {"juneau": "juneau.cli.main:app", "kubectl-juneau": "juneau.cli.kubectl.commands:app"}
 
@@ -22,6 +23,21 @@ def observe() -> Entries:
         found |= {f"entry point {group} {name}": {} for name in points}
     for program in project["scripts"]:
         found |= _command(program, typer.main.get_command(pkgutil.resolve_name(_APPS[program])))
+    return found
+
+
+def credential_proxy() -> Entries:
+    """Return the command and the entry point of that package, and the fields of its file of rules."""
+    folder = ROOT / "packages/credential-proxy"
+    sys.path.append(str(folder))  # it is not installed, because every lab would then load it
+    from juneau_credential_proxy import cli, rules_file
+
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    found: Entries = {f"entry point {name}": {} for name in project["entry-points"]["juneau.services"]}
+    for program in project["scripts"]:
+        found |= _command(program, typer.main.get_command(cli.app))
+    for table in (rules_file.RulesFile, rules_file.RuleEntry, rules_file.HostEntry, rules_file.Limits):
+        found |= schemas.fields(f"rules.toml {table.__name__}", table.model_json_schema(), {})
     return found
 
 

@@ -69,7 +69,7 @@ def chart() -> Entries:
 
 def _values(prefix: str, folder: Path) -> Entries:
     schema = json.loads((folder / "values.schema.json").read_text())
-    found = dict(_fields(prefix, schema, schema.get("definitions", {})))
+    found = dict(fields(prefix, schema, schema.get("definitions", {})))
     templates = "".join(path.read_text() for path in (folder / "templates").iterdir())
     values = _read(folder / "values.yaml")
     for name, entry in found.items():
@@ -94,12 +94,12 @@ def resources() -> Entries:
     for service in own_services():
         if service.settings_class is not None:
             schema = service.settings_class.model_json_schema()
-            found |= _fields(f"virtualServices.{service.name}", schema, schema.get("$defs", {}))
+            found |= fields(f"virtualServices.{service.name}", schema, schema.get("$defs", {}))
     for path in sorted((_CHART / "definitions").glob("*.yaml")):
         spec = _read(path)["spec"]
         for version in (each for each in spec["versions"] if each["served"]):
             name = f"{spec['group']}/{version['name']} {spec['names']['kind']}"
-            found |= _fields(name, version["schema"]["openAPIV3Schema"], {})
+            found |= fields(name, version["schema"]["openAPIV3Schema"], {})
             found[name] |= spec["names"] | {
                 "scope": spec["scope"],
                 "subresources": sorted(version.get("subresources", ())),
@@ -112,11 +112,11 @@ def _read(path: Path) -> Any:
     return yaml.load(path.read_text(), getattr(yaml, "CSafeLoader", yaml.SafeLoader))
 
 
-def _fields(name: str, schema: Entries, definitions: Entries) -> Iterator[tuple[str, Entries]]:
+def fields(name: str, schema: Entries, definitions: Entries) -> Iterator[tuple[str, Entries]]:
     """Yield a schema without its subschemas, then each subschema. `[]` is a list item, `.*` any key."""
     entry = {key: value for key, value in schema.items() if key not in _TEXTS}
     if reference := entry.pop("$ref", None):
-        yield from _fields(name, definitions[reference.rpartition("/")[2]] | entry, definitions)
+        yield from fields(name, definitions[reference.rpartition("/")[2]] | entry, definitions)
         return
     parts = {f"{name}.{key}": part for key, part in entry.pop("properties", {}).items()}
     if "items" in entry:
@@ -129,4 +129,4 @@ def _fields(name: str, schema: Entries, definitions: Entries) -> Iterator[tuple[
         entry["rules"] = [each["rule"] for each in rules]
     yield name, entry
     for part_name, part in parts.items():
-        yield from _fields(part_name, part, definitions)
+        yield from fields(part_name, part, definitions)

@@ -69,6 +69,8 @@ def exists(name):
 
 
 def is_gone(name):
+    if name.endswith((".toml", ".yaml")):
+        return False  # a file of data, whose name may be that of an old module
     parts = name.split(".")
     prefixes = {".".join(parts[:at]) for at in range(1, len(parts) + 1)}
     was_ours = not prefixes.isdisjoint(old_modules()) and parts[0] not in FOREIGN
@@ -87,6 +89,7 @@ def is_gone(name):
         ("juneau.services.dns.cluster_zone", False),
         ("cluster_zone.Zone", False),
         ("dns.cache.hits", False),
+        ("rules.toml", False),
     ],
 )
 def test_a_name_that_is_gone_is_recognised(name, expected):

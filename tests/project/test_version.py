@@ -6,6 +6,7 @@ import tomllib
 from pathlib import Path
 
 from juneau import __version__
+from tests import credential_proxy_package
 
 ROOT = Path(__file__).parents[2]
 
@@ -15,6 +16,10 @@ def test_scripts_and_the_package_metadata_read_it_from_the_package():
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     assert "version" not in settings["project"]
     assert settings["tool"]["hatch"]["version"] == {"path": "juneau/__init__.py"}
+
+
+def test_the_credential_proxy_has_the_same_version():
+    assert credential_proxy_package.PROJECT["version"] == __version__
 
 
 def test_the_headings_of_the_changelog_are_versions_and_begin_with_this_one():

@@ -1,0 +1,46 @@
+"""The header that carries a rule's key."""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import re
+from dataclasses import dataclass, field
+from typing import Final
+
+from juneau_credential_proxy.rules_file import KEY, InvalidEntry, RuleEntry
+
+_SHORTEST_KEY: Final = 8
+"""A shorter key would often occur in answers by chance, and masking would then damage them."""
+_LONGEST_KEY: Final = 8192
+
+
+@dataclass(frozen=True, slots=True)
+class Credential:
+    key_file: str
+    header: bytes
+    value: bytes = field(repr=False)
+    secrets: tuple[bytes, ...] = field(repr=False)
+    """The forms in which the upstream server gets the key. They are masked in its answers."""
+
+
+def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
+    """Return the credential for the content of the rule's `key_file`. Raises InvalidEntry."""
+    key = key_content.removeprefix(codecs.BOM_UTF8).strip()
+    if not _SHORTEST_KEY <= len(key) <= _LONGEST_KEY:
+        raise InvalidEntry(f"key_file: the key must have {_SHORTEST_KEY} to {_LONGEST_KEY} characters")
+    if not re.fullmatch(rb"[!-~]+", key):
+        raise InvalidEntry("key_file: the key must be one line of ASCII, without spaces")
+    header = rule.header.encode()
+
+    if rule.basic_auth is not None:
+        encoded = base64.b64encode(rule.basic_auth.encode().replace(KEY.encode(), key))
+        return Credential(rule.key_file, header, b"Basic " + encoded, (encoded.rstrip(b"="), key))
+
+    if rule.value is not None:
+        template = rule.value
+    elif header.lower() == b"authorization":
+        template = f"Bearer {KEY}"
+    else:
+        template = KEY
+    return Credential(rule.key_file, header, template.encode().replace(KEY.encode(), key), (key,))

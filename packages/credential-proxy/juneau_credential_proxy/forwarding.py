@@ -1,0 +1,200 @@
+"""Passes one allowed call to its upstream server, with the key, and the answer back to the Pod without it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+import h11
+
+from juneau.services import Draining
+from juneau_credential_proxy.call_log import CallRecord
+from juneau_credential_proxy.configuration import Rule
+from juneau_credential_proxy.headers import Headers, MessageHeaders
+from juneau_credential_proxy.http_connection import ConnectionFailed, HttpConnection
+from juneau_credential_proxy.masking import StreamMasker, mask
+from juneau_credential_proxy.refusal import Reason, Refusal
+from juneau_credential_proxy.request_checks import CheckedRequest
+from juneau_credential_proxy.rules_file import WEBSOCKET
+from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
+
+_UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
+_METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
+
+
+class Exchange:
+    """One request and its answer. No redirect is followed, so the key reaches only one host."""
+
+    def __init__(
+        self,
+        client: HttpConnection,
+        server: HttpConnection,
+        request: CheckedRequest,
+        rule: Rule,
+        record: CallRecord,
+        draining: Draining,
+    ) -> None:
+        self._client = client
+        self._server = server
+        self._request = request
+        self._rule = rule
+        self._secrets = rule.credential.secrets
+        self._record = record
+        self._draining = draining
+        self._client_failure: ConnectionFailed | None = None
+
+    async def run(self) -> None:
+        """Raises ConnectionFailed, or Refusal if the server's answer must not reach the Pod."""
+        self._server.send(self._upstream_request())
+        if not self._request.has_body:
+            await self._upload()
+            await self._answer()
+            return
+
+        # A server may answer before it has read the body, so both directions must run at once.
+        if self._client.parser.they_are_waiting_for_100_continue:
+            self._client.send(h11.InformationalResponse(status_code=100, reason=b"Continue", headers=[]))
+        uploading = asyncio.create_task(self._upload_beside_answer())
+        try:
+            await self._answer()
+        except ConnectionFailed as failure:
+            raise self._client_failure or failure from None
+        finally:
+            await _cancel(uploading)
+
+    @property
+    def may_reuse_server(self) -> bool:
+        """Whether the server has surely read the request's body as a body.
+
+        A server that ignores a body may take it for the beginning of the next request. A Pod could use that
+        to make the server store the next request's header, with the key, as the body of a forged request.
+        """
+        if not self._request.has_body:
+            return True
+        return self._request.method in _METHODS_WITH_BODY and 200 <= (self._record.status or 0) < 300
+
+    # From the Pod to the server
+
+    def _upstream_request(self) -> h11.Request:
+        request = self._request
+        credential = self._rule.credential
+        headers = [
+            (b"Host", self._rule.upstream.host.encode()),
+            *request.headers.passed_on(also_without=credential.header),
+            (credential.header, credential.value),
+            (b"Accept-Encoding", b"identity"),  # the key could not be found in a compressed answer
+            *request.framing,
+        ]
+        if request.method == WEBSOCKET:
+            headers += _UPGRADE
+        return h11.Request(method=request.head.method, target=request.head.target, headers=headers)
+
+    async def _upload(self) -> None:
+        while type(event := await self._client.receive(flushing=self._server)) is h11.Data:
+            self._server.send(event)
+        self._server.send(h11.EndOfMessage())  # without trailers, which a server may treat as headers
+        await self._server.flush()
+
+    async def _upload_beside_answer(self) -> None:
+        try:
+            await self._upload()
+        except ConnectionFailed as failure:
+            # If it is the server that has stopped reading, its answer may still say why.
+            if failure.connection is self._client:
+                self._client_failure = failure
+                self._server.abort()  # this ends `_answer`, and the server sees an incomplete request
+
+    # From the server to the Pod
+
+    async def _answer(self) -> None:
+        while not isinstance(head := await self._server.receive(flushing=self._client), h11.Response):
+            if isinstance(head, h11.InformationalResponse) and head.status_code == 101:
+                await self._relay_websocket(head)
+                return
+
+        self._client.send(self._response_for_pod(head))
+        self._record.status = head.status_code
+
+        masker = StreamMasker(self._secrets)
+        while type(event := await self._server.receive(flushing=self._client)) is h11.Data:
+            self._send_body(masker.feed(bytes(event.data)))
+        if self._client_failure:
+            raise self._client_failure  # our own abort looks like the end of a body without a length
+        self._send_body(masker.finish())
+        self._client.send(h11.EndOfMessage())
+        await self._client.flush()
+
+    def _send_body(self, data: bytes) -> None:
+        if data:  # an empty chunk would end the body
+            self._client.send(h11.Data(data=data))
+
+    def _response_for_pod(self, head: h11.Response) -> h11.Response:
+        given = MessageHeaders(head.headers.raw_items())
+        length = given.get(b"content-length")
+        is_chunked = bool(given.get(b"transfer-encoding"))
+        has_no_body = self._request.method == "HEAD" or head.status_code in (204, 304)
+        if given.get(b"content-encoding") not in (b"", b"identity") and not has_no_body:
+            raise Refusal(Reason.UPSTREAM, "the server's answer is compressed, so it could hide the key")
+
+        headers = self._masked(given)
+        if length and not is_chunked:
+            headers.append((b"Content-Length", length))
+        # In a drain, the Pod's next call must reach the new worker. After an early answer, the rest of the
+        # request's body is in the way of a next call.
+        if self._draining.is_set() or self._client.parser.their_state is h11.SEND_BODY:
+            headers.append((b"Connection", b"close"))
+        return h11.Response(
+            status_code=head.status_code, reason=mask(head.reason, self._secrets), headers=headers
+        )
+
+    def _masked(self, headers: MessageHeaders) -> Headers:
+        secrets = self._secrets
+        return [(mask(name, secrets), mask(value, secrets)) for name, value in headers.passed_on()]
+
+    # WebSockets
+
+    async def _relay_websocket(self, head: h11.InformationalResponse) -> None:
+        given = MessageHeaders(head.headers.raw_items())
+        if given.get(b"upgrade") != b"websocket" or given.get(b"sec-websocket-extensions"):
+            raise Refusal(Reason.UPSTREAM, "the server has switched to a protocol that could hide the key")
+        headers = self._masked(given) + _UPGRADE
+        self._client.send(
+            h11.InformationalResponse(status_code=101, reason=b"Switching Protocols", headers=headers)
+        )
+        self._record.status = 101
+
+        async def copy_from_pod() -> None:
+            try:
+                await _copy(self._client, self._server, lambda data: data)
+            except ConnectionFailed as failure:
+                if failure.connection is self._server:
+                    return  # its last frames may still wait to be read
+            self._server.close()  # this ends the other direction
+
+        sending = asyncio.create_task(copy_from_pod())
+        try:
+            await _copy(self._server, self._client, FrameMasker(self._secrets).feed)
+        except InvalidFrame as error:
+            raise Refusal(Reason.UPSTREAM, f"the server's WebSocket could hide the key: {error}") from None
+        finally:
+            await _cancel(sending)
+
+
+async def _copy(source: HttpConnection, target: HttpConnection, convert: Callable[[bytes], bytes]) -> None:
+    """Copy all that `source` sends after its HTTP header, until it closes."""
+    data = source.parser.trailing_data[0]
+    while True:
+        target.send_bytes(convert(data))
+        await target.flush()
+        data = await source.read_bytes()
+        if not data:
+            return
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    """End a task, and raise its error if it has failed."""
+    if task.cancel():
+        await asyncio.wait([task])
+    if not task.cancelled():
+        task.result()

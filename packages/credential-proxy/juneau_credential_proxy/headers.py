@@ -1,0 +1,60 @@
+"""Which headers the proxy passes on. Their names stay as the peer has spelled them."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, TypeAlias
+
+Headers: TypeAlias = list[tuple[bytes, bytes]]
+
+_SET_BY_PROXY: Final = (
+    "connection|keep-alive|proxy-.*|te|trailer|upgrade|expect|http2-settings|alt-svc"  # for one hop only
+    "|host|content-length|transfer-encoding"  # they delimit the message
+    "|accept-encoding|sec-websocket-extensions"  # compression would hide an echoed key
+)
+_RESERVED: Final = re.compile(_SET_BY_PROXY.encode())
+_DROPPED: Final = re.compile(
+    (
+        f"{_SET_BY_PROXY}"
+        "|authorization|cookie|set-cookie2?"  # a session cookie is a credential too
+        # With these, a server may act on another host, path or method than the rule has allowed.
+        "|forwarded|x-forwarded-.*|x-host|x-(original|rewrite)-ur[il]|x-(http-)?method.*"
+    ).encode()
+)
+
+
+def normalized(name: bytes) -> bytes:
+    """Return a header's name as CGI and WSGI servers compare it, to which X_Method is X-Method."""
+    return name.lower().replace(b"_", b"-")
+
+
+def is_reserved(name: bytes) -> bool:
+    """Return whether the proxy sets or removes this header for reasons of its own, so no key can be in it."""
+    return bool(_RESERVED.fullmatch(normalized(name)))
+
+
+class MessageHeaders:
+    """The headers of a request or a response that h11 has parsed."""
+
+    def __init__(self, headers: Headers) -> None:
+        self._headers = headers
+        self._values: dict[bytes, bytes] = {}
+        for name, value in headers:
+            name = name.lower()
+            self._values[name] = self._values[name] + b"," + value if name in self._values else value
+
+    def get(self, lower_name: bytes) -> bytes:
+        """Return all values of a header in lower case and joined by commas, or b"" if there is none."""
+        return self._values.get(lower_name, b"").lower()
+
+    def passed_on(self, *, also_without: bytes = b"") -> Headers:
+        """Return the headers that the other side gets."""
+        listed = {name.strip() for name in normalized(self.get(b"connection")).split(b",")}
+        listed.add(normalized(also_without))
+
+        passed = []
+        for name, value in self._headers:
+            compared = normalized(name)
+            if compared not in listed and not _DROPPED.fullmatch(compared):
+                passed.append((name, value))
+        return passed

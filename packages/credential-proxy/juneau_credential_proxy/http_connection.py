@@ -1,0 +1,130 @@
+"""An HTTP/1.1 connection to a Pod or to an upstream server: h11's parser on asyncio's streams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import h11
+
+LARGEST_HEAD: Final = 32 * 1024
+"""The most bytes of a request line or a status line together with the headers."""
+BUFFER_BYTES: Final = 64 * 1024
+"""The size of each buffer on a body's way. By default they would hold 3 MiB for a Pod that does not read."""
+_LARGE_READ: Final = 8 * 1024
+_EVENTS_PER_TURN: Final = 32
+"""A body in chunks of one byte has thousands of events in one read."""
+
+
+class ConnectionFailed(Exception):
+    """A connection has broken, or its peer has violated HTTP.
+
+    It has no message, because that of h11 quotes the peer's bytes, which may contain the key.
+    """
+
+    def __init__(self, connection: HttpConnection, *, is_malformed: bool = False) -> None:
+        super().__init__()
+        self.connection = connection
+        self.is_malformed = is_malformed
+
+
+class HttpConnection:
+    """One task may receive while another sends. The methods that wait raise ConnectionFailed."""
+
+    def __init__(
+        self,
+        role: type[h11.CLIENT] | type[h11.SERVER],
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        wait_for_turn: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.parser = h11.Connection(role, max_incomplete_event_size=LARGEST_HEAD)
+        self._reader = reader
+        self._writer = writer
+        self._wait_for_turn = wait_for_turn
+        self._unsent: list[bytes] = []
+        self._events = 0
+        self._has_read_eof = False
+        # A Pod chooses how expensive its bytes are to parse, so it gets smaller reads than a server.
+        self._read_size = LARGEST_HEAD if role is h11.SERVER else BUFFER_BYTES
+        writer.transport.set_write_buffer_limits(BUFFER_BYTES)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._writer.is_closing() or self._reader.at_eof()
+
+    def send(self, event: h11.Event) -> None:
+        """Queue an event until `flush`, so that a small message takes one TLS record."""
+        self._unsent += self.parser.send_with_data_passthrough(event) or ()
+
+    def send_bytes(self, data: bytes) -> None:
+        self._unsent.append(data)
+
+    async def flush(self) -> None:
+        """Write what is queued, and wait while the peer is too slow."""
+        data = b"".join(self._unsent)
+        self._unsent.clear()
+        if not data:
+            return
+        if self._writer.is_closing():
+            raise ConnectionFailed(self)
+        try:
+            self._writer.write(data)
+            await self._writer.drain()
+        except OSError:
+            raise ConnectionFailed(self) from None
+
+    async def read_bytes(self) -> bytes:
+        """Return the next bytes without parsing them, or b"" at the end."""
+        try:
+            data = await self._reader.read(self._read_size)
+        except OSError:
+            raise ConnectionFailed(self) from None
+        if len(data) >= _LARGE_READ:
+            await self._wait_for_turn()
+        return data
+
+    async def fill_parser(self) -> None:
+        data = await self.read_bytes()
+        self._has_read_eof = not data
+        self.parser.receive_data(data)
+
+    def parsed_event(self) -> h11.Event | None:
+        """Return the next event, or None if that needs further bytes."""
+        try:
+            event = self.parser.next_event()
+        except h11.RemoteProtocolError:
+            raise ConnectionFailed(self, is_malformed=not self._has_read_eof) from None
+        if isinstance(event, type):
+            assert event is h11.NEED_DATA, "nothing is parsed after the end of a message"
+            return None
+        if type(event) is h11.ConnectionClosed:
+            raise ConnectionFailed(self)
+        return event
+
+    async def receive(self, *, flushing: HttpConnection) -> h11.Event:
+        """Return the next event. Before each wait, flush the connection to which the events are passed on.
+        So nothing is delayed, and a slow receiver slows the sender down.
+        """
+        self._events += 1
+        if self._events % _EVENTS_PER_TURN == 0:
+            await self._wait_for_turn()
+        while (event := self.parsed_event()) is None:
+            await flushing.flush()
+            await self.fill_parser()
+        return event
+
+    def start_next_call(self) -> bool:
+        """Prepare for another call and return True, or return False if the connection cannot carry one."""
+        if self.parser.our_state is not h11.DONE or self.parser.their_state is not h11.DONE:
+            return False
+        self.parser.start_next_cycle()
+        self._events = 0
+        return True
+
+    def close(self) -> None:
+        self._writer.close()
+
+    def abort(self) -> None:
+        self._writer.transport.abort()

@@ -1,0 +1,75 @@
+"""Opens verified TLS connections to upstream servers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import ssl
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from juneau_credential_proxy.http_connection import BUFFER_BYTES
+from juneau_credential_proxy.refusal import Reason, Refusal
+
+_CONNECT_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Upstream:
+    host: str
+    """The name that the server's certificate must have."""
+    address: str
+    """The name or the IP address to connect to."""
+    port: int
+    cas: str | None = field(default=None, repr=False)
+    """The only CAs that are trusted for this host, in PEM. With None, those are the public CAs."""
+
+
+def parse_cas(content: bytes) -> str:
+    """Return only the certificates of a PEM file. Raises ValueError if it has none."""
+    return "".join(ca.public_bytes(Encoding.PEM).decode() for ca in x509.load_pem_x509_certificates(content))
+
+
+@lru_cache(maxsize=256)
+def _context(cas: str | None) -> ssl.SSLContext:
+    # Not `create_default_context`, with which SSLKEYLOGFILE would write the session keys into a file.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["http/1.1"])
+    if cas is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(cadata=cas)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the operator may name an intermediate CA
+    return context
+
+
+async def connect(upstream: Upstream) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Raises Refusal."""
+    try:
+        async with asyncio.timeout(_CONNECT_S):
+            reader, writer = await asyncio.open_connection(
+                upstream.address, upstream.port, ssl=_context(upstream.cas), server_hostname=upstream.host
+            )
+    except OSError as error:
+        raise Refusal(Reason.UPSTREAM, f"connect to {upstream.host}: {describe(error)}") from None
+    writer.transport.set_read_buffer_limits(BUFFER_BYTES)  # type: ignore[attr-defined]  # only with TLS
+    return reader, writer
+
+
+def describe(error: OSError) -> str:
+    """Return the cause of a network error, without the addresses that its own text may have."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not trusted: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS has failed: {getattr(error, 'reason', None) or type(error).__name__}"
+    if isinstance(error, socket.gaierror):
+        return "its name does not resolve"
+    if isinstance(error, TimeoutError):
+        return "timed out"
+    return os.strerror(error.errno) if error.errno else "the connection has failed"

@@ -1,0 +1,155 @@
+"""The command `juneau-credential-proxy`, and how Pods get the CA."""
+
+import ssl
+import stat
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from juneau_credential_proxy import pod_trust
+from juneau_credential_proxy.certificate_authority import CertificateAuthority, certificate_pem, key_pem
+from juneau_credential_proxy.cli import app
+from rig import HOST, IN_A_YEAR, KEY, NOW, OPERATORS_CA, OTHER_HOST, SERVERS_CA, rule, server_context
+
+MAKE = "certificates --ca ca --secret secret"
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run(command, status=0):
+    done = CliRunner().invoke(app, command, catch_exceptions=False)
+    assert done.exit_code == status, done.output
+    assert KEY.decode() not in done.output
+    return done.output
+
+
+def verify(pem, host):
+    """Make a handshake with the flags that Python 3.13 sets by default."""
+    context = ssl.create_default_context(cafile="ca/ca.crt")
+    context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = context.wrap_bio(to_client, to_server, server_hostname=host)
+    server = server_context(pem).wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+
+
+def test_strict_verification_accepts_the_certificates():
+    long_host = "a" * 63 + ".example.org"  # too long for a common name
+    run(f"{MAKE} {HOST} {long_host}")
+    for host in (HOST, long_host):
+        verify(Path(f"secret/{host}.pem").read_bytes(), host)
+
+
+def test_the_cas_key_is_private_and_not_in_the_secret():
+    run(f"{MAKE} {HOST}")
+    [pem] = Path("secret").iterdir()
+    assert Path("ca/ca.key").read_bytes() not in pem.read_bytes()
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (pem, Path("ca/ca.key"))} == {0o600}
+    for inside in ("secret", "secret/ca"):
+        assert "must stay off the cluster" in run(f"certificates --ca {inside} --secret secret {HOST}", 1)
+
+
+def test_whoever_has_the_cas_key_cannot_vouch_for_another_host():
+    run(f"{MAKE} {HOST}")
+    authority = CertificateAuthority.parse(Path("ca/ca.crt").read_bytes(), Path("ca/ca.key").read_bytes())
+    with pytest.raises(ssl.SSLCertVerificationError, match="permitted subtree violation"):
+        verify(authority.issue(OTHER_HOST, IN_A_YEAR), OTHER_HOST)
+
+
+def test_a_second_run_keeps_the_ca_and_signs_only_what_it_permits():
+    run(f"{MAKE} {HOST} --permit example.org")
+    before = {path: path.read_bytes() for path in Path().glob("*/*")}
+    run(f"{MAKE} {HOST} later.example.org")
+    assert [path.name for path, content in before.items() if path.read_bytes() != content] == [f"{HOST}.pem"]
+    verify(Path("secret/later.example.org.pem").read_bytes(), "later.example.org")
+
+    assert f"can sign only for {HOST}, example.org, and not for xexample.org" in run(
+        f"{MAKE} xexample.org", 1
+    )
+
+
+def test_a_ca_whose_key_is_lost_or_wrong_is_not_replaced():
+    run(f"{MAKE} {HOST}")
+    Path("ca/ca.key").write_bytes(key_pem(SERVERS_CA.key))
+    assert "its key does not belong to its certificate" in run(f"{MAKE} {HOST}", 1)
+    Path("ca/ca.key").unlink()
+    assert "ca/ca.key: No such file" in run(f"{MAKE} {HOST}", 1)
+
+
+@pytest.mark.parametrize("host", ["https://a.example", "*.example.com", "../a", "10.0.0.1"])
+def test_an_invalid_host_creates_nothing(host):
+    assert "allowed a name such as" in run(f"{MAKE} {host}", 1)
+    assert list(Path().iterdir()) == []
+
+
+def test_check():
+    assert "is not a folder" in run("check secret", 1)
+    run(f"{MAKE} {HOST}")
+    assert "rules.toml is missing" in run("check secret", 1)
+
+    Path("secret/shop-key").write_bytes(KEY)
+    Path("secret/rules.toml").write_text(rule(vpc_storage_key="k"))
+    assert run("check secret --ca-certificates ca/ca.crt") == "valid rules: 1, errors: 0, warnings: 0\n"
+
+    Path("other.crt").write_bytes(certificate_pem(SERVERS_CA.certificate))
+    assert "not from a CA that Pods trust" in run("check secret --ca-certificates other.crt", 1)
+
+    Path("secret/rules.toml").write_text(rule() + rule(key=KEY.decode()))
+    output = run("check secret", 1)
+    assert f"error: rule 2 (shop/agent to {HOST}) grants nothing: key: unknown field" in output
+    assert f"warning: rule 1 (shop/agent to {HOST}) has no vpc_storage_key" in output
+
+
+def test_check_reports_expiry_and_files_that_do_not_belong():
+    run(f"{MAKE} {HOST} --days 20")
+    Path("secret/shop-key").write_bytes(KEY)
+    Path("secret/old-key").write_bytes(KEY)
+    Path("secret/rules.toml").write_text(rule(vpc_storage_key="k"))
+    output = run("check secret")
+    assert f"warning: the certificate of {HOST} expires on" in output
+    assert "warning: no rule needs old-key" in output
+
+    Path(f"secret/{HOST}.pem").write_bytes(OPERATORS_CA.issue(HOST, NOW - timedelta(minutes=1)))
+    Path("ca/ca.key").rename("secret/ca.key")
+    output = run("check secret", 1)
+    assert f"error: the certificate of {HOST} expired on" in output
+    assert "error: ca.key: the CA's key must stay off the cluster" in output
+
+
+def test_pods_get_the_public_cas_and_those_of_the_variable(monkeypatch):
+    both = b"".join(certificate_pem(ca.certificate) for ca in (OPERATORS_CA, SERVERS_CA)).decode()
+    monkeypatch.setenv("CA_CERTIFICATES", "\ufeff# {address}\n" + both.replace("\n", "\r\n"))
+    cas = pod_trust.read_cas()
+    path, text = pod_trust.pod_file(cas)
+    assert text == "{public_cas}" + both
+    assert set(pod_trust.pod_env(cas).values()) == {path}
+
+
+def test_without_the_variable_pods_stay_as_they_are(monkeypatch):
+    monkeypatch.delenv("CA_CERTIFICATES", raising=False)
+    cas = pod_trust.read_cas()
+    assert (pod_trust.pod_file(cas), pod_trust.pod_env(cas)) == (None, {})
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("", "has no certificate"),
+        ("ca/ca.crt", "has no certificate"),
+        (key_pem(OPERATORS_CA.key).decode(), "private key"),
+    ],
+    ids=["empty", "a path", "the key"],
+)
+def test_a_wrong_variable_stops_the_import(monkeypatch, text, cause):
+    monkeypatch.setenv("CA_CERTIFICATES", text)
+    with pytest.raises(ValueError, match=cause):
+        pod_trust.read_cas()

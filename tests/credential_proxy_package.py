@@ -1,0 +1,29 @@
+"""Installs packages/credential-proxy into a folder, as pip would, but without an index for its build."""
+
+import shutil
+import sys
+import tomllib
+
+from tests.doc_blocks import ROOT
+
+SOURCE = ROOT / "packages/credential-proxy"
+GUIDE = "docs/operate/credential-proxy.md"
+PROJECT = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]
+
+
+def install(site, version=PROJECT["version"]):
+    """Put the package into the folder `site`, and its command into `site/bin`."""
+    module = PROJECT["name"].replace("-", "_")
+    shutil.copytree(SOURCE / module, site / module, ignore=shutil.ignore_patterns("__pycache__"))
+
+    info = site / f"{module}-{version}.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {PROJECT['name']}\nVersion: {version}\n")
+    services = [f"{name} = {target}" for name, target in PROJECT["entry-points"]["juneau.services"].items()]
+    (info / "entry_points.txt").write_text("\n".join(["[juneau.services]", *services, ""]))
+
+    (site / "bin").mkdir()
+    for name, target in PROJECT["scripts"].items():
+        code = f"import pkgutil, sys\nsys.path.insert(0, {str(site)!r})\npkgutil.resolve_name({target!r})()\n"
+        (site / "bin" / name).write_text(f"#!{sys.executable}\n{code}")
+        (site / "bin" / name).chmod(0o755)
