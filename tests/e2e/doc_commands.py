@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,17 +19,25 @@ _PAGE: Final = "docs/operate/install.md"
 
 
 def follow(
-    cluster: Client, marker: str, page: str | None = None, *, folder: Path | None = None, **values: Any
+    cluster: Client,
+    marker: str,
+    page: str | None = None,
+    *,
+    then: Sequence[str] = (),
+    folder: Path | None = None,
+    **values: Any,
 ) -> str:
     """Run the commands after this marker as an administrator of the cluster, and return their output.
 
     values.yaml has those of the document, the images of the tests, and `values`. `folder` keeps the files
-    that commands write for later ones. Raises RuntimeError.
+    that commands write for later ones. The commands after the markers in `then` follow in the same shell.
+    Raises RuntimeError.
     """
     page = page or page_of_install(marker)
     path = f"{cluster.programs}:{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
-    script = f'helm() {{ "{ROOT}/scripts/helm" "$@"; }}\n{block(page, marker, "sh")}'
+    script = f'helm() {{ "{ROOT}/scripts/helm" "$@"; }}\n'
+    script += "".join(block(page, each, "sh") for each in (marker, *then))
     given = yaml.safe_load(block(_PAGE, "values", "yaml")) | {"initImage": "localhost/tools:1"}
     given |= greeting_service.VALUES
     if greeting_service.is_mounted(cluster):

@@ -29,6 +29,7 @@ HITLESS_ROLLOUTS = (
     "test_encryption.py",
     "test_restarts.py",
     "test_rollouts.py",
+    "test_with_tenants_credential_proxy.py",
 )
 """A deleted daemon waits only 15 s for its successor, so these must not run beside a CPU-bound file."""
 

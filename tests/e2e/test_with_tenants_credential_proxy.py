@@ -1,0 +1,185 @@
+"""docs/operate/credential-proxy.md on a cluster with strict tenancy, a second tenant, and a release."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+
+import pytest
+import yaml
+
+from juneau.control.api.conversion.storage_keys import key_of
+from juneau.control.api.resources import Vpc
+from tests.credential_proxy_package import GUIDE, SOURCE, install
+from tests.doc_blocks import ROOT, block
+from tests.e2e import faults, greeting_service, images, traffic
+from tests.e2e.doc_commands import follow
+from tests.e2e.objects import pod
+from tests.e2e.phases import Phase
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+PHASE = Phase.STRICT_TENANCY
+
+DAEMONS = "-n=juneau-system", "-l=app=juneau-node"
+STREAMS = """
+import json, select, sys, time, urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+def stream():
+    # With the greeting, that is 50 words at five a second.
+    body = json.dumps({"messages": [{"content": "word " * 46}]}).encode()
+    url = "https://api.example.com/v1/chat/completions"
+    try:
+        with urllib.request.urlopen(url, body, timeout=60) as answer:
+            return f"{answer.read().count(b'delta')} words"
+    except Exception as error:
+        return repr(error)
+
+print("started", flush=True)
+with ThreadPoolExecutor(32) as pool:
+    streams = []
+    while not select.select([sys.stdin], [], [], 1)[0]:  # a new one each second, so about ten are always open
+        streams.append(pool.submit(stream))
+print(json.dumps([each.result() for each in streams]))
+"""
+
+
+def agent_image(work):
+    """Return what the example's Dockerfile builds: an image with git, the SDK and the example's programs."""
+    helpers = [f"/usr/lib/git-core/git-{name}" for name in ("remote-https", "http-backend", "upload-pack")]
+    with_git = images.tools_with("localhost/with-git:1", work, "git", *helpers)
+
+    top = work / "top"
+    site = top / f"usr/local/lib/python3.{sys.version_info.minor}/dist-packages"
+    pip = [sys.executable, "-m", "pip", "install", "-q", "-c", ROOT / "constraints.txt", f"--target={site}"]
+    subprocess.run([*pip, "openai"], check=True)
+    shutil.copytree(SOURCE / "example", top / "example")
+    shutil.copy(SOURCE / "example/chat.py", top)  # this image's working directory is /
+    return images.pack("localhost/agent:1", top, *images.layers(with_git, work))
+
+
+@pytest.fixture(scope="module")
+def folder(juneau, tmp_path_factory):
+    """The guide's folder, with the certificates and the chart's values."""
+    site = tmp_path_factory.mktemp("site")
+    install(site)
+    folder = shutil.copytree(SOURCE / "example", tmp_path_factory.mktemp("guide") / "example")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", f"{site}/bin:{os.environ['PATH']}")
+        patch.setenv("CLONE", str(ROOT))
+        follow(juneau, "certificates", GUIDE, then=["stand-in's certificates", "values"], folder=folder)
+        yield folder
+
+
+@pytest.fixture(scope="module")
+def release(juneau, image, folder, tmp_path_factory):
+    """Return a function that does the part of `make kind-up` for a version of the package."""
+    if not greeting_service.is_mounted(juneau):
+        image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
+
+    def upgrade(version):
+        work = tmp_path_factory.mktemp("release")
+        install(work / "layer/opt/juneau/services/credential-proxy", version)
+        juneau.load(images.pack(f"juneau:proxy-{version}", work / "layer", *images.layers(image, work)))
+
+        values = yaml.safe_load((folder / "proxy-values.yaml").read_text())
+        values["image"] = {"repository": "juneau", "tag": f"proxy-{version}"}
+        values["tenancy"]["addressCheck"] = True  # as the other files of this phase expect it
+        old_daemons = daemons(juneau)
+        follow(juneau, "upgrade", **values)
+        wait_until(lambda: not daemons(juneau) & old_daemons)
+
+    return upgrade
+
+
+def daemons(cluster):
+    return set(cluster.kubectl("get", "pod", *DAEMONS, "-o=name").split())
+
+
+def helm(cluster, *arguments):
+    command = [*cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}", *arguments]
+    subprocess.run([*command, "--namespace=juneau-tenants", "--wait"], check=True)
+
+
+@pytest.fixture(scope="module")
+def printed(juneau, release, folder, tmp_path_factory):
+    """What the guide's commands for kind print."""
+    juneau.load(agent_image(tmp_path_factory.mktemp("agent")))
+    release("1.0")
+    steps = "rules", "secret", "calls", "refused", "log on a cluster"
+    yield follow(juneau, "tenant", GUIDE, then=steps, folder=folder)
+
+    helm(juneau, "uninstall", "ada", "bob", "--ignore-not-found")
+    juneau.kubectl("delete", "-n=default", "pod/stand-in", "service/stand-in", "secret/stand-in")
+    juneau.kubectl("delete", "-n=juneau-system", "secret/credential-proxy")
+
+
+def test_the_guide(printed):
+    lines = [line.strip() for line in printed.splitlines()]
+    expected = (block(GUIDE, "answers", "text") + block(GUIDE, "refusal", "text")).splitlines()
+    assert [line for line in expected if line not in lines] == []
+    assert '"method": "POST", "path": "/v1/chat/completions", "status": 200' in printed
+
+
+def test_a_pod_trusts_the_public_cas_and_ours(juneau, printed, folder):
+    def read(path):
+        return juneau.kubectl("exec", "--quiet", "-n=ada", "agent", "--", "sh", "-c", f"cat {path}")
+
+    public = read("/etc/ssl/certs/ca-certificates.crt")
+    assert public.count("BEGIN CERTIFICATE") > 100
+    assert read("$SSL_CERT_FILE") == public + "\n" + (folder / "ca/ca.crt").read_text()
+
+
+def test_tenants_with_equal_addresses_get_their_own_keys_and_another_account_gets_none(
+    juneau, printed, folder
+):
+    def call(namespace, name):
+        curl = "curl", "-sS", "--max-time", "30", "https://api.example.com/v1/me"
+        return juneau.kubectl("exec", "--quiet", f"-n={namespace}", name, "--", *curl, check=False)
+
+    def as_bob():
+        # A kubelet refreshes a Pod's Secrets when the Pod changes, and otherwise only every minute.
+        juneau.kubectl("annotate", "pod", *DAEMONS, "--overwrite", f"refresh={time.monotonic_ns()}")
+        return call("bob", "agent")
+
+    helm(juneau, "install", "bob", ROOT / "deploy/tenant", f"--values={folder}/tenant.yaml")
+    juneau.kubectl("wait", "--for=condition=Ready", "vpc/bob", "subnet/bob")
+    juneau.kubectl("create", "serviceaccount", "agent", "-n=bob")
+    of_ada = json.loads(juneau.kubectl("get", "pod/agent", "-n=ada", "-o=json"))
+    node = of_ada["spec"]["nodeName"]
+    juneau.apply(pod("agent", node, "bob", address=of_ada["status"]["podIP"], serviceAccountName="agent"))
+    juneau.apply(pod("other", node, "ada"))
+    juneau.kubectl("wait", "--for=condition=Ready", "-n=bob", "pod/agent")
+    juneau.kubectl("wait", "--for=condition=Ready", "-n=ada", "pod/other")
+    assert (
+        juneau.kubectl("get", "pod/agent", "-n=bob", "-o=jsonpath={.status.podIP}")
+        == of_ada["status"]["podIP"]
+    )
+
+    rules = (folder / "secret/rules.toml").read_text()
+    storage_key = key_of(Vpc.model_validate_json(juneau.kubectl("get", "vpc/bob", "-o=json")))
+    for_bob = "[[rule]]" + rules.split("[[rule]]")[1].replace('"ada', '"bob')
+    for_bob = re.sub("(?m)^vpc_storage_key = .*", f'vpc_storage_key = "{storage_key}"', for_bob)
+    files = {"rules.toml": for_bob + rules, "bob-key": "stand-in-key-of-bob"}
+    juneau.kubectl(
+        "patch", "secret/credential-proxy", "-n=juneau-system", "-p", json.dumps({"stringData": files})
+    )
+
+    wait_until(lambda: '"user": "bob"' in as_bob())
+    assert '"user": "ada"' in call("ada", "agent")
+    refusal = "credential-proxy: no rule allows ServiceAccount ada/default to call api.example.com\n"
+    assert call("ada", "other") == refusal
+    assert "stand-in-key-of" not in juneau.kubectl("logs", *DAEMONS, "--tail=-1")
+
+
+def test_streams_of_ten_seconds_survive_a_release_of_the_package(juneau, printed, release, say):
+    with traffic.running(juneau, "agent", "python3", "-c", STREAMS, namespace="ada") as client:
+        release("2.0")
+        outcomes = json.loads(client.communicate("\n", timeout=180)[0])
+    say(f"streams during the release: {len(outcomes)}")
+    assert set(outcomes) == {"50 words"}
+    assert re.search(r"juneau-credential-proxy: .*2\.0", faults.plugin(juneau, "audit", None))
