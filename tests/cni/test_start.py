@@ -142,7 +142,7 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
     async with cni_harness(node) as world:
         await world.stop()
         refuse(monkeypatch, node.directory, "skgid")
-        raising("node.workers.daemon.worker_lifecycle.ChildProcess")(monkeypatch, world)
+        raising("node.workers.daemon.process_launcher.ChildProcess")(monkeypatch, world)
         workers = WorkerSettings(node.directory, built_in=load.built_in([]))
         world.daemon = Daemon(replace(world.settings, workers=workers), world.store, [], packages=packages)
         await world.daemon.start()

@@ -95,22 +95,14 @@ class Rig:
         self.context.plane.wake_clients = AsyncMock()
         self.worker = Worker(config._replace(reloads_on_secret=reloads_on_secret), self.context, 10)
         self.worker._assignments = self.assignments = Mock(specs=[], services=frozenset(), refused={})
-        self._replace_launch()
+        self.worker._launcher.launch = self._launch
 
-    def _replace_launch(self):
-        async def start_process():
-            digest = await self.worker._wait_for_secret()
-            return self._launch(digest, self.worker._config.sandbox.has_network)
-
-        self.worker._start_process = start_process
-
-    def _launch(self, secret_digest, has_network):
+    async def _launch(self):
         self.started_at.append(round(asyncio.get_running_loop().time() - self.began, 1))
         if self.start_error is not None:
             raise self.start_error
         self.processes.append(process := FakeProcess(self.worker, len(self.processes)))
-        process.secret_digest = secret_digest
-        process.has_network = has_network
+        process.has_network = self.worker._launcher.has_network
         return process
 
     async def serve_first(self, *vpc_ids):
@@ -122,7 +114,7 @@ class Rig:
         return self.processes[0]
 
     async def health(self):
-        return await self.worker.state()
+        return await self.worker.diagnostics.state()
 
     async def counters(self):
-        return await self.worker.read_counters()
+        return await self.worker.diagnostics.read_counters()

@@ -21,7 +21,7 @@ from juneau.testing.network import Network
 def test_connections_are_refused_only_until_a_successor_serves(
     start_s, iterations_later, expected, monkeypatch
 ):
-    monkeypatch.setattr("juneau.node.workers.daemon.worker_lifecycle.version_of", str)
+    monkeypatch.setattr("juneau.node.workers.daemon.worker_diagnostics.version_of", str)
     assignments = Mock(specs=[])
 
     async def restart():
@@ -33,8 +33,9 @@ def test_connections_are_refused_only_until_a_successor_serves(
         await asyncio.sleep(start_s)
         for _ in range(iterations_later):
             await asyncio.sleep(0)
-        worker._promote(Mock(identified=set(), requests={}))
-        worker._progress.set()
+        worker._processes.add(process := Mock(identified=set(), requests={}))
+        worker._promote(process)
+        worker._processes.notify()
         await outage
 
     with Network() as net:

@@ -108,7 +108,7 @@ class BuiltInWorker(Worker):
         Raises NoAnswer if the process does not run or respond in time. An invalid response raises ValueError
         or TypeError.
         """
-        return json.loads("".join(await self.ask(what, *arguments)))
+        return json.loads("".join(await self.diagnostics.ask(what, *arguments)))
 
     async def families(self) -> list[Family]:
         """Return the services' own metrics, or an empty list if the process does not respond."""
@@ -144,7 +144,7 @@ class BuiltInWorker(Worker):
 
     async def verify(self) -> str:
         problem = await super().verify()
-        process = self._latest
+        process = self._processes.latest
         if problem or process is None:
             return problem
         process.session.write(("serve",))
@@ -190,7 +190,7 @@ class BuiltInWorker(Worker):
         The process would otherwise get packets only once it serves, which may take long: that waits for the
         node's sync, and in a takeover for the other workers.
         """
-        while process is self._latest and process is not self.serving:
+        while process is self._processes.successor:
             if not name_of(self._plane.tap_ifindex):
                 self._plane.handover.set_default_tap(process.tap_ifindex)
             await asyncio.sleep(_FAILOVER_POLL_S)
@@ -215,7 +215,7 @@ class BuiltInWorker(Worker):
         return process
 
     async def _start_new(self, resources: ExitStack) -> tuple[ProcessHandle, Path]:
-        tap = await self._prepare_tap(self._plane.settings.tap_name)
+        tap = await self._launcher.prepare_tap(self._plane.settings.tap_name)
         path = orphan_process_discovery.path(self._directory, self._supervisor, 0, tap.ifindex)
 
         def publish(pid: int) -> None:
@@ -229,14 +229,14 @@ class BuiltInWorker(Worker):
         with unix_sockets.listen(path) as listener:
             maps = tuple((each.spec, each.fd, each.max_entries) for each in self._maps)
             config = self._config._replace(built_in=BuiltInConfig(listener.fileno(), parent, maps))
-            return await self._spawn(config, tap, resources, on_started=publish), path
+            return await self._launcher.spawn(config, tap, resources, on_started=publish), path
 
     def _send_path(self, ifindex: int) -> None:
         """Send the process a packet socket for a Pod's interface. If the packet plane no longer has that
         interface, tell the process to drop its socket. Any thread may call this.
         """
         with self._sending:
-            process = self._latest
+            process = self._processes.latest
             if process is None:
                 return
             path = self._plane.path_of(ifindex)

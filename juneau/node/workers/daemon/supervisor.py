@@ -312,7 +312,7 @@ class Workers:
             delay = RESTARTS.after(delay)
             for worker in self._workers:
                 if not worker.serving:
-                    log.info("the node is not ready: %s", worker.why_not_serving)
+                    log.info("the node is not ready: %s", worker.diagnostics.why_not_serving)
 
     async def wait_serving(self) -> None:
         """Wait until each process has its addresses, or has failed once. Raises TakeoverError if a check
@@ -493,12 +493,12 @@ class Workers:
 
     async def states(self) -> list[WorkerState]:
         """Return the state of each worker of third-party services."""
-        return await asyncio.gather(*(worker.state() for worker in self.third_party))
+        return await asyncio.gather(*(worker.diagnostics.state() for worker in self.third_party))
 
     async def _ask(self, what: str, instead: Callable[[Worker, NoAnswer], list[Any]]) -> list[Any]:
         async def rows(worker: Worker) -> list[Any]:
             try:
-                return await worker.ask(what)
+                return await worker.diagnostics.ask(what)
             except NoAnswer as error:
                 return instead(worker, error)
 
@@ -507,13 +507,15 @@ class Workers:
 
     async def counters(self) -> Counters:
         """Return the counters of all workers, also of processes that have exited."""
-        return sum_of(*await asyncio.gather(*(worker.read_counters() for worker in self._workers)))
+        return sum_of(
+            *await asyncio.gather(*(worker.diagnostics.read_counters() for worker in self._workers))
+        )
 
     def overflows(self) -> int:
         """Return how many packets the kernel has dropped at the workers' current TAPs, because they were not
         read in time.
         """
-        return sum(worker.overflows() for worker in self._workers)
+        return sum(worker.diagnostics.overflows() for worker in self._workers)
 
     def events(self) -> dict[str, Counter[str]]:
         """Return the counts of lifecycle events, such as `worker.restarts` and `worker.killed`, by worker
