@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from juneau.node.workers.daemon.channel_to_worker import NoAnswer
 from juneau.node.workers.worker_metrics import Resource, Usage
 from juneau.services.runtime.registry import BindError
 from juneau.services.secret_files import NO_KEYS
@@ -367,3 +368,61 @@ async def test_counters_outlast_a_silent_or_malformed_answer_and_the_process(rig
     assert await rig.counters() == counted
     process.exit(1)
     assert await rig.counters() == counted
+
+
+# Processes that do not answer
+
+
+@with_rig()
+async def test_a_new_pod_waits_2_s_for_a_lagging_worker_and_the_next_pod_does_not(rig):
+    process = await rig.serve_first(BLUE)
+    process.session.has_applied.return_value = False
+    clock = asyncio.get_running_loop().time
+    waits_s = []
+    for _ in range(2):
+        began = clock()
+        await rig.worker.wait_applied(BLUE)
+        waits_s.append(round(clock() - began))
+    assert waits_s == [2, 0]
+
+
+@with_rig()
+async def test_a_process_that_blocks_in_a_start_is_reported_as_starting(rig):
+    process = await rig.serve_first(BLUE)
+    process.may_block_to_start = True
+    del process.answers["status"]
+    with pytest.raises(NoAnswer, match="worker shop is still starting shop"):
+        await rig.worker.diagnostics.ask("status")
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+@with_rig(reload=True)
+async def test_a_draining_process_that_does_not_answer_is_stopped_with_a_warning(rig, caplog, is_released):
+    old = await rig.serve_first(BLUE)
+    old.answers.clear()
+    (await reload(rig, old)).become_ready(BLUE)
+    await asyncio.sleep(10)
+    if is_released:
+        await rig.worker.release()
+    await asyncio.sleep(12)
+    assert old.ended.done()
+    assert ("its drain ends early" if is_released else "the drain cuts any connections") in caplog.text
+
+
+@pytest.mark.parametrize("cause", ["network", "secret"])
+@with_rig(has_network=False, reloads_on_secret=True)
+async def test_a_new_network_or_secret_keeps_the_report_of_a_failed_start(rig, cause):
+    first = await rig.serve_first(BLUE)
+    first.may_block_to_start = True
+    first.exit(1)
+    await asyncio.sleep(1)
+    rig.processes[1].become_ready(BLUE)
+    if cause == "network":
+        rig.worker.enable_network()
+    else:
+        rig.secret = b"second"
+    await asyncio.sleep(5)
+
+    assert len(rig.processes) == 3
+    rig.processes[1].may_block_to_start = True
+    assert "ended with status 1 during its start" in rig.worker.diagnostics.unfinished_start
