@@ -14,10 +14,10 @@ import pytest
 
 from juneau.base import package_env
 from juneau.base.backoff import Backoff
-from juneau.cli.describers import installed, supervisor, verdicts
-from juneau.cli.describers.installed import MEMORY_VARIABLE, installed_services
-from juneau.cli.describers.records import Records
 from juneau.control.store.interface import NotFound
+from juneau.describers import installed, supervisor, verdicts
+from juneau.describers.installed import MEMORY_VARIABLE, installed_services
+from juneau.describers.records import Records
 from juneau.linux import landlock
 from juneau.model.settings_questions import NoVerdict, collect_questions
 from juneau.model.tenant_trust import Tenancy

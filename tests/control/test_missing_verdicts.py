@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from juneau.cli.describers import verdicts as cache
 from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED, Installation
 from juneau.control.api.resources import Subnet, Vpc
@@ -15,6 +14,7 @@ from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.webhooks.review import Reviewer
+from juneau.describers import verdicts as cache
 from juneau.model import settings_questions
 from juneau.model.addressing import InstalledService
 from juneau.model.settings_questions import NoVerdict, Verdict

@@ -565,7 +565,10 @@ async def refusal_of_shop(folder, settings, is_final):
 
     The webhook does the same. No public name leads there without an API server, so these are private.
     """
-    from juneau.cli.describers.installed import installed_services
+    if Version(juneau.__version__) < Version("0.11.0"):
+        from juneau.cli.describers.installed import installed_services
+    else:
+        from juneau.describers.installed import installed_services
     from juneau.model.tenant_trust import Tenancy
     from juneau.model.virtual_service_settings import InvalidSettings, read
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from juneau.cli.describers import CONFIG_MAP, NO_LANDLOCK
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact
+from juneau.describers import CONFIG_MAP, NO_LANDLOCK
 
 
 def warnings(cluster: Cluster) -> Iterator[Fact]:

@@ -15,12 +15,12 @@ from typing import Any, Final
 
 from juneau import __version__
 from juneau.base import package_env
-from juneau.cli.describers import CONFIG_MAP, NO_LANDLOCK
-from juneau.cli.describers.supervisor import DESCRIPTION, ServiceDescription
 from juneau.control.store.api_requests import MERGE, Connection
 from juneau.control.store.interface import StoreError
+from juneau.describers import CONFIG_MAP, NO_LANDLOCK
+from juneau.describers.child import DescriberConfig
+from juneau.describers.supervisor import DESCRIPTION, ServiceDescription
 from juneau.linux import landlock
-from juneau.node.workers.services.describer import DescriberConfig
 from juneau.services import isolation
 
 log = logging.getLogger(__name__)

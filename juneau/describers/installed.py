@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Final
 
 from juneau.base import package_env
-from juneau.cli.describers.records import Records, fingerprint
-from juneau.cli.describers.supervisor import Describer, ServiceDescription
+from juneau.describers.child import DescriberConfig
+from juneau.describers.records import Records, fingerprint
+from juneau.describers.supervisor import Describer, ServiceDescription
 from juneau.linux import landlock
 from juneau.model.addressing import InstalledService
-from juneau.node.workers.services.describer import DescriberConfig
 from juneau.services.load import LoadError, ServiceReference, check_name_is_free, own_services, packages
 from juneau.services.members import claim_of
 

@@ -1,7 +1,7 @@
 """The *describer*: a confined child of the webhook, the controller or the preflight, which imports a package.
 
 It describes the package's services, and then gives a verdict on each question about their settings. Each
-reply is a line of JSON. `juneau.cli.describers` is the other side.
+reply is a line of JSON. `supervisor` is the other side.
 
 As in a worker, pydantic is imported only after the package's libraries are on the path. It looks for plugins
 once, and would miss those of the package.

@@ -19,12 +19,12 @@ from pydantic import BaseModel, TypeAdapter
 from juneau.base import inherited_sites, package_env
 from juneau.base.asyncio_helpers import uninterrupted
 from juneau.base.backoff import RESTARTS
-from juneau.cli.describers.verdicts import Verdicts
+from juneau.describers import child as child_program
+from juneau.describers.child import DescriberConfig
+from juneau.describers.verdicts import Verdicts
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.settings_questions import Verdict
 from juneau.node.workers import memory_limit
-from juneau.node.workers.services import describer
-from juneau.node.workers.services.describer import DescriberConfig
 from juneau.services import isolation
 
 log = logging.getLogger(__name__)
@@ -170,7 +170,7 @@ async def _started(config: DescriberConfig) -> AsyncIterator[_Child]:
             reader, writer = await asyncio.open_unix_connection(sock=ours, limit=_MOST_REPLY_BYTES)
             undo.callback(writer.transport.abort)
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-u", "-P", "-m", describer.__name__),
+                *(sys.executable, "-u", "-P", "-m", child_program.__name__),
                 *(str(theirs.fileno()), inherited_sites.ARGUMENT + sites),
                 stdin=asyncio.subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
