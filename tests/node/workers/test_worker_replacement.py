@@ -176,6 +176,25 @@ async def test_a_process_without_a_network_is_replaced_once_there_is_one(rig):
     assert rig.worker.counters["worker.restarts"] == 0
 
 
+@with_rig()
+async def test_after_a_crash_the_clients_of_each_port_are_reset_once_its_service_has_started(rig):
+    (await rig.serve_first(BLUE, GREEN)).exit(1)
+    await asyncio.sleep(0.1)
+    wake_clients = rig.context.plane.wake_clients
+    new = rig.processes[1]
+    new.report_start(BLUE, "")
+    new.report_start(GREEN, "")
+    new.become_ready()
+
+    for vpc_id in BLUE, GREEN:
+        await asyncio.sleep(10)
+        wake_clients.reset_mock()
+        rig.assignments.specs.append(port_in(vpc_id))
+        new.report_start(vpc_id, None)
+        await asyncio.sleep(2)
+        assert [port for call in wake_clients.call_args_list for port in call.args[0]] == [port_in(vpc_id)]
+
+
 # Replacing a process that serves
 
 
