@@ -90,7 +90,7 @@ class Session:
             self._drop_server()
 
     def check(self) -> None:
-        """End the session if it is idle for too long, or if its open call must end. Call this each second."""
+        """End the session if it is idle for too long, or if its open call must end. Call this regularly."""
         if self._deadline.when() is not None:
             return  # it is ending already
         if self._call is not None:
@@ -149,8 +149,8 @@ class Session:
 
         if self._client.start_next_call():
             return True
-        if self._client.parser.their_state in (h11.SEND_BODY, h11.ERROR):
-            await self._linger()
+        if self._client.parser.their_state in (h11.IDLE, h11.SEND_BODY, h11.ERROR):
+            await self._linger()  # only a part of the request was read
         return False
 
     async def _refuse_above_rate(self, record: CallRecord) -> None:

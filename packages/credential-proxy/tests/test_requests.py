@@ -128,6 +128,7 @@ def test_an_ambiguous_path_is_refused(world, rest):
         (request("/shop/x", "Transfer-Encoding: chunked", method="POST", body=b"0\r\n\r\n"), 400),
         (request("/shop/x", "Transfer-Encoding: gzip, chunked", method="POST"), 400),
         (request("/shop/x", "Content-Length: 1", "Content-Length: 2", method="POST"), 400),
+        pytest.param(request("/shop/x", "Content-Length: " + "1" * 5000), 400, id="long number"),
         (request("/shop/x", "Upgrade: websocket", body=b"x"), 400),
         (request("/shop/x", "X-A: a\rX-B: b"), 400),
         (request("/shop/\xe9"), 400),
