@@ -7,11 +7,12 @@ import sys
 
 import pytest
 
-from scripts.promises import python_api, schemas
+from scripts.promises import commands, python_api, releases, schemas
 from tests.doc_blocks import ROOT
 
 RELEASES, RELEASE = "tests/promises/releases", "129327f"
 COPIED = ("juneau", "bpf", "deploy/chart", "deploy/tenant", "examples", "scripts/promises", RELEASES)
+COPIED += ("packages",)
 
 
 class Copy:
@@ -161,3 +162,22 @@ def test_changes_of_python_names(name, promised, expected):
 def test_attributes_of_instances_and_forwarded_names_count():
     promised = {"juneau.netstack.stack.Stack.counters": "value", "juneau.services.service_mac": "value"}
     assert not list(python_api.breaks(promised))
+
+
+@pytest.mark.slow
+def test_a_release_promises_the_flags_and_fields_of_the_credential_proxy(copy):
+    lists = {"python": {}, "names": {}, "credential-proxy": commands.credential_proxy()}
+    releases.append(copy.path / RELEASES, "next", lists)
+    copy.change(
+        "packages/*/*/cli.py",
+        "    days: Annotated[int, typer.Option(",
+        '    days: Annotated[int, typer.Option("--lifetime", ',
+    )
+    copy.change("packages/*/*/rules_file.py", "    ca_file: ", "    ca: ")
+    done = subprocess.run(
+        [sys.executable, "-m", "scripts.promises", "--no-lab"], cwd=copy.path, capture_output=True, text=True
+    )
+    assert [line for line in done.stdout.splitlines() if line.startswith("next:")] == [
+        "next: credential-proxy: juneau-credential-proxy certificates --days: removed",
+        "next: credential-proxy: rules.toml HostEntry.ca_file: removed",
+    ]
