@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from bench import build, cpus
-from bench.load.https_clients import ANSWER, HOST, connect
+from bench.load.https_clients import ANSWER, HOST, call, connect
 from bench.model import CACHE, JUNEAU, ROOT, BenchError, Peer, Settings, Unavailable, python_module, run
 from bench.netns import network, within
 from bench.peers import dns, kernel
@@ -228,8 +228,7 @@ def _measure_stalled_downloads(folder: Path, peer: Peer) -> float:
         for _ in range(_STALLED_DOWNLOADS):
             connection = run_inside(netns, partial(connect, peer.address, context))
             stack.callback(connection.close)
-            connection.request("GET", "/v1/large")
-            answer = stack.enter_context(connection.getresponse())
+            answer = stack.enter_context(call(connection, "/v1/large"))
             if answer.status != 200:
                 raise BenchError(f"a stalled download has the status {answer.status}")
         time.sleep(3)  # for all buffers to fill

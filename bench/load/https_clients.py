@@ -10,23 +10,31 @@ import socket
 import ssl
 import sys
 import time
-from http.client import HTTPConnection
+from http.client import HTTPResponse
 from typing import Final
 
 from bench.model import cpu_s_of
 
 HOST: Final = "api.example.com"
 ANSWER: Final = b"x" * 1000
-_HEADERS: Final = {"User-Agent": "bench", "Accept": "*/*", "Content-Type": "application/json"}
+_HEADERS: Final = f"Host: {HOST}\r\nUser-Agent: bench\r\nAccept: */*\r\nContent-Type: application/json\r\n"
 _WARM_UP_SHARE: Final = 0.2
 
 
-def connect(address: str, context: ssl.SSLContext) -> HTTPConnection:
-    connection = HTTPConnection(HOST)
+def connect(address: str, context: ssl.SSLContext) -> ssl.SSLSocket:
     plain = socket.create_connection((address, 443), timeout=30)
     plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.sock = context.wrap_socket(plain, server_hostname=HOST)
-    return connection
+    return context.wrap_socket(plain, server_hostname=HOST)
+
+
+def call(connection: ssl.SSLSocket, path: str, body: bytes = b"") -> HTTPResponse:
+    """Send a GET, or a POST with `body`. Return the answer once its header has arrived."""
+    start = f"POST {path} HTTP/1.1\r\nContent-Length: {len(body)}" if body else f"GET {path} HTTP/1.1"
+    # In one write, because nginx would otherwise answer before the body, which ends the connection.
+    connection.sendall(f"{start}\r\n{_HEADERS}\r\n".encode() + body)
+    answer = HTTPResponse(connection)
+    answer.begin()
+    return answer
 
 
 def repeat(workload: str, address: str, context: ssl.SSLContext, seconds: float) -> int:
@@ -35,13 +43,9 @@ def repeat(workload: str, address: str, context: ssl.SSLContext, seconds: float)
     requests = 0
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        if workload == "post":
-            connection.request("POST", "/v1/small", ANSWER, _HEADERS)
-        else:
-            connection.request("GET", "/v1/small", headers=_HEADERS)
-        answer = connection.getresponse()
-        if (answer.status, answer.read()) != (200, ANSWER):
-            sys.exit(f"the answer has the status {answer.status}, or another body")
+        with call(connection, "/v1/small", ANSWER if workload == "post" else b"") as answer:
+            if (answer.status, answer.read()) != (200, ANSWER):
+                sys.exit(f"the answer has the status {answer.status}, or another body")
         requests += 1
 
         if workload == "connect":
