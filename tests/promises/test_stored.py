@@ -51,7 +51,7 @@ def written(resource):
 
 
 def test_the_latest_release_has_stored_data():
-    assert (RELEASES / "0.9.0/stored").is_dir()
+    assert (RELEASES / "0.10.0/stored").is_dir()
 
 
 def test_there_is_every_kind_with_its_status(stored, items):
