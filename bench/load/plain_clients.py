@@ -37,6 +37,7 @@ class Client:
     def __init__(self, address: str, upstream: str, server_pid: int, seconds: float) -> None:
         self._address = address
         self._proxy = f"proxy {upstream}"
+        self._relay = f"relay {upstream}"
         self._server_pid = server_pid
         self._seconds = seconds
         self._buffer = bytearray(MESSAGE_BYTES)
@@ -55,7 +56,16 @@ class Client:
         return self._exchanges([self._proxy, "direct", "echo"], _LINE, len(_LINE))
 
     def proxy_download(self) -> Cost:
-        with self._connect(self._proxy, "direct", f"down {1 << 40}") as connection:
+        return self._download(self._proxy)
+
+    def relay_request(self) -> Cost:
+        return self._exchanges([self._relay, "direct", "echo"], _LINE, len(_LINE))
+
+    def relay_download(self) -> Cost:
+        return self._download(self._relay)
+
+    def _download(self, proxy: str) -> Cost:
+        with self._connect(proxy, "direct", f"down {1 << 40}") as connection:
             return self._measure(lambda: self._receive(connection, MESSAGE_BYTES))
 
     def publish(self) -> Cost:

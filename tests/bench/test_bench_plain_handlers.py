@@ -13,9 +13,15 @@ def test_each_workload_has_a_figure_in_a_worker_and_on_kernel_sockets():
     with plain_handlers.in_worker(NO_POLLING, None) as ours, plain_handlers.on_kernel_sockets() as theirs:
         rows = plain_handlers.measure([ours, theirs], list(WORKLOADS), rounds=1, seconds=0.05)
 
-    assert list(rows) == [*WORKLOADS.values(), "a round trip's elapsed time, median"]
+    beside_streams = "the same download, but with the streams proxy on kernel sockets"
+    titles = [*WORKLOADS.values(), "a round trip's elapsed time, median"]
+    assert list(rows) == [*titles[:6], beside_streams, *titles[6:]]
+    assert rows[beside_streams] == {
+        NO_POLLING: rows["1 MB of a download through `relay`"][NO_POLLING],
+        UVLOOP: rows["1 MB of a download through a proxy"][UVLOOP],
+    }
     for name in (NO_POLLING, UVLOOP):
-        assert [len(samples[name]) for samples in rows.values()] == [1] * 8
+        assert [len(samples[name]) for samples in rows.values()] == [1] * 11
         assert rows["a message to 200 subscribers"][name][0] > 0
 
 
