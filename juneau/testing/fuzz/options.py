@@ -6,11 +6,8 @@ import functools
 import hashlib
 import inspect
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
-
-from hypothesis.errors import InvalidDefinition
-from hypothesis.stateful import initialize
 
 from juneau.testing.fuzz.checks import CHECKS
 from juneau.testing.fuzz.ids import Accepted
@@ -19,6 +16,13 @@ from juneau.testing.fuzz.target import FuzzError
 from juneau.testing.network.patching.shims import THIS_THREAD
 
 _NAMING: Final = "tcp", "udp", "client", "calls", "session"
+_STEPS: Final = (
+    "hypothesis_stateful_rule",
+    "hypothesis_stateful_initialize_rule",
+    "hypothesis_stateful_invariant",
+)
+"""The private attributes with which Hypothesis' decorators mark a method."""
+_PRECONDITIONS: Final = "hypothesis_stateful_preconditions"
 
 
 def check_outside_network() -> None:
@@ -50,10 +54,14 @@ def faults_of(machine: Any, known: Collection[str]) -> Collection[str]:
 
 
 @functools.cache
-def steps_of(machine: type) -> dict[str, Callable[..., Any]]:
-    """Return the rules and invariants of a machine's class, by name."""
+def steps_of(machine: type) -> dict[str, Any]:
+    """Return Hypothesis' record of each rule and invariant of a machine's class, by the method's name.
+
+    A record has the `function` that Hypothesis calls, and its `preconditions`. That function lacks all
+    decorators above `rule`, so the method itself does not show what will run.
+    """
     methods = inspect.getmembers(machine, inspect.isfunction)
-    return {name: method for name, method in methods if _has_stateful_decorator(method)}
+    return {name: vars(method)[key] for name, method in methods for key in _STEPS if key in vars(method)}
 
 
 @functools.cache
@@ -61,9 +69,9 @@ def check_steps_run(machine: type) -> None:
     """Raise FuzzError for an async rule or invariant. Hypothesis would never await it, and the test would
     pass.
     """
-    for name, method in steps_of(machine).items():
-        # A decorator of the user's own, below those of Hypothesis, may run an async function itself.
-        called = inspect.unwrap(method, stop=lambda each: not _has_stateful_decorator(each))
+    for name, step in steps_of(machine).items():
+        # `precondition` only passes the call on. A decorator of the user's own may run an async function.
+        called = inspect.unwrap(step.function, stop=lambda each: not _is_from_precondition(each))
         if inspect.iscoroutinefunction(called):
             raise FuzzError(
                 f"{machine.__name__}.{name}: a ServerMachine cannot await it (remove `async`, or derive the"
@@ -71,19 +79,9 @@ def check_steps_run(machine: type) -> None:
             )
 
 
-def _has_stateful_decorator(function: Callable[..., Any]) -> bool:
-    """Return whether `function` has the decorator `rule`, `initialize`, `invariant` or `precondition`.
-
-    Hypothesis' markers for them are private. But `initialize` refuses exactly these functions, and leaves
-    others unchanged.
-    """
-    if not hasattr(function, "__wrapped__"):  # each of these decorators returns a wrapper
-        return False
-    try:
-        initialize()(function)
-    except InvalidDefinition:
-        return True
-    return False
+def _is_from_precondition(wrapper: Any) -> bool:
+    """Return whether `precondition` has made `wrapper`. Another decorator only copies the attribute."""
+    return getattr(wrapper, _PRECONDITIONS, None) is not getattr(wrapper.__wrapped__, _PRECONDITIONS, None)
 
 
 def checks_to_skip(given: Collection[str]) -> set[str]:

@@ -12,6 +12,7 @@ import socket
 import socketserver
 import sys
 import time
+import traceback
 from pathlib import Path
 
 import hypothesis
@@ -607,6 +608,10 @@ def generator(self):
     yield
 
 
+def blocking(function):
+    return functools.wraps(function)(lambda self: asyncio.run(function(self)))
+
+
 always = precondition(lambda self: True)
 
 
@@ -664,6 +669,8 @@ def test_a_socket_in_c_fails_the_example_before_it_sends():
         stateful.rule()(coroutine),
         always(stateful.rule()(coroutine)),
         stateful.rule()(always(coroutine)),
+        stateful.rule()(always(always(coroutine))),
+        always(blocking(stateful.rule()(coroutine))),  # Hypothesis calls no decorator above `rule`
         stateful.initialize()(coroutine),
         stateful.invariant()(coroutine),
     ],
@@ -679,24 +686,35 @@ def test_our_async_rule_says_which_machine_it_needs():
         machine.wrong()
 
 
-def test_a_server_machine_takes_our_rule_and_an_async_one_that_its_own_decorator_runs():
-    def blocking(function):
-        return functools.wraps(function)(lambda self: asyncio.run(function(self)))
+@pytest.mark.parametrize(
+    "method",
+    [
+        stateful.rule()(blocking(coroutine)),
+        stateful.rule()(blocking(always(coroutine))),
+        stateful.rule()(always(blocking(coroutine))),
+        stateful.rule()(always(blocking(always(coroutine)))),
+        always(stateful.rule()(blocking(coroutine))),
+        stateful.invariant()(blocking(always(coroutine))),
+    ],
+)
+def test_a_server_machine_runs_an_async_rule_through_the_users_own_adapter(method):
+    kind = type("Raw", (ServerMachine,), {"server": serve, "faults": (), "adapted": method})
+    kind.idle = stateful.rule()(lambda self: None)
+    error, _ = smallest_failure(kind, phases=[Phase.generate], stateful_step_count=5)
+    assert isinstance(error, AssertionError)
+    assert traceback.extract_tb(error.__traceback__)[-1].name == "coroutine"
 
+
+def test_a_server_machine_takes_our_rule():
     class Raw(ServerMachine):
         server = serve
-
-        @stateful.rule()
-        @blocking
-        async def adapted(self):
-            return "adapted"
 
         @rule()
         def ask(self):
             return self.connection.ask(b"a\n")
 
     with example_of(Raw) as machine:
-        assert (machine.adapted(), machine.ask()) == ("adapted", b"A\n")
+        assert machine.ask() == b"A\n"
 
 
 async def fails_to_start():

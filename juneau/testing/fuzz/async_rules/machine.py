@@ -317,8 +317,8 @@ def _check_definition(kind: type[NetworkMachine]) -> None:
         if each in steps_of(kind) or inspect.iscoroutinefunction(getattr(kind, each)):
             raise FuzzError(f"{name}.{each}: a built-in rule has this name (rename your method)")
 
-    for method_name, method in steps_of(kind).items():
-        if not method_name.startswith(_FAULT_RULE) and not hasattr(method, "runs_on_host"):
+    for method_name, step in steps_of(kind).items():
+        if not method_name.startswith(_FAULT_RULE) and not hasattr(step.function, "runs_on_host"):
             raise FuzzError(
                 f"{name}.{method_name}: with Hypothesis' own decorator, it would open its sockets on the real"
                 " network, or never be awaited (import rule, initialize and invariant from"
