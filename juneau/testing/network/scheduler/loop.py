@@ -427,7 +427,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
         def on_exception(error: BaseException) -> None:
             raised.append(error)
-            self.stop()
+            self._stopping = True  # `stop` is ignored if the signal has interrupted a service
 
         try:
             with exceptions_of_handlers(on_exception):
