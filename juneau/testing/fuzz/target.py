@@ -116,7 +116,10 @@ def load_server(what: Any, tcp: int | None, udp: int | None, *, as_service: bool
     elif is_program(server):
         return server
     elif len(required_arguments(server) or ()) == 2 and not (tcp or udp or interface_of(server)):
-        raise FuzzError(f"load {what}: a handler needs a port (pass --tcp PORT or --udp PORT)")
+        raise FuzzError(
+            f"load {what}: a handler needs a port (pass --tcp PORT or --udp PORT;"
+            " in Python, set `tcp` or `udp`)"
+        )
     return _service(what, server, tcp, udp)
 
 

@@ -47,6 +47,8 @@ class FixtureTask:
         self._network = cast("Network", host.network)
         self._task: asyncio.Task[None] | None = None
         self._set_by_step: Variables = {}
+        self.was_cancelled_between_steps = False
+        """Whether the task has ignored a cancellation, such as that of a task group whose task has failed."""
 
     def run(self, step: Callable[[], Awaitable[Any]]) -> Any:
         """Run the network until the task has awaited `step()`. Return its result."""
@@ -120,6 +122,7 @@ class FixtureTask:
             try:
                 step, outer, outcome = await steps.get()
             except asyncio.CancelledError:
+                self.was_cancelled_between_steps = True
                 continue
             for variable in tokens.keys() - outer.keys():
                 variable.reset(tokens.pop(variable))

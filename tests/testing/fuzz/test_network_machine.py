@@ -25,6 +25,7 @@ from hypothesis.stateful import Bundle, consumes, precondition
 from juneau.services import VpcService, pod_of
 from juneau.sockets.scope import service_scope
 from juneau.testing.fuzz import FuzzError, NetworkMachine, ServerMachine, initialize, invariant, rule
+from juneau.testing.fuzz.async_rules.reports import Interrupted
 from juneau.testing.network import Deadlock, KernelSocketError, Network, OutOfTime
 from tests.testing.fuzz.models import example_of, smallest_failure
 
@@ -212,6 +213,26 @@ def test_a_task_group_may_span_rules_and_a_later_rule_may_await_a_failed_task():
         assert machine.do(end) is task
 
 
+def test_a_client_may_store_the_event_loop_in_a_plain_method_and_use_it_in_an_async_rule():
+    async def ask():
+        _, writer = await asyncio.open_connection(machine.address, machine.port)
+        writer.close()
+        return asyncio.get_running_loop()
+
+    with example_of(Shout) as machine:
+        stored = machine.do(asyncio.get_event_loop)
+        assert machine.do(ask) is stored
+        assert machine.do(lambda: stored.run_until_complete(ask())) is stored
+
+
+def test_the_event_loop_of_the_tests_thread_is_kept():
+    with asyncio.Runner() as runner:
+        before = runner.get_loop()
+        with example_of(Shout) as machine:
+            machine.ask(b"a\n")
+        assert asyncio.get_event_loop() is before
+
+
 def test_the_process_is_unchanged_between_rules():
     def state():
         return signal.signal, logging.Logger.filter, sys.argv, time.time, socket.getaddrinfo
@@ -256,6 +277,16 @@ def test_only_a_deadline_that_the_user_has_chosen_applies(deadline, expected):
         expected,
         3,
     )
+
+
+@pytest.mark.parametrize(
+    ("phases", "expected"),
+    [(list(Phase), set(Phase) - {Phase.explain}), ([Phase.generate, Phase.explain], None)],
+)
+def test_only_a_phase_explain_that_the_user_has_chosen_applies(phases, expected):
+    test = settings(phases=phases)(shouting()).TestCase()
+    test.setUp()
+    assert set(test.settings.phases) == (expected or set(phases))
 
 
 # VPCs
@@ -449,6 +480,142 @@ def test_an_uncaught_exception_of_the_server_fails_its_rule_and_names_a_capture(
         assert b"crash\n" in capture_in(raised.value)
 
 
+@pytest.mark.parametrize("server", ["function", "service"])
+def test_an_exception_of_the_server_is_one_failure_whatever_the_clients_make_of_it(server):
+    class Machine(Shout):
+        faults = ()
+
+        @rule()
+        async def crash(self):
+            await self.ask(b"crash\n")
+
+        @rule()
+        def crash_blocking(self):
+            self.ask_blocking(b"crash\n")
+
+    kind = type("Crashing", (Machine,), SERVERS[server])
+    error, _ = smallest_failure(kind, report_multiple_bugs=True, stateful_step_count=2, derandomize=True)
+    assert isinstance(error, KeyError)
+    assert error.__context__ is None
+
+
+def test_an_exception_of_the_server_keeps_its_own_context_and_notes_the_clients_error():
+    async def handle(reader, writer):
+        try:
+            int(await reader.readline())
+        except ValueError as error:
+            writer.close()
+            raise KeyError from error
+
+    with example_of(shouting(server=handle, tcp=7)) as machine:
+        with pytest.raises(KeyError, match="ask_blocking has failed too, with AssertionError") as raised:
+            machine.ask_blocking(b"a\n")
+        assert isinstance(raised.value.__context__, ValueError)
+
+
+def test_failures_that_differ_only_in_what_they_contain_have_their_own_captures():
+    def fail(line, inner):
+        machine.ask_blocking(line)
+        raise ExceptionGroup("", [inner])
+
+    errors = []
+    for line, inner in (b"first\n", KeyError()), (b"second\n", ValueError()):
+        with example_of(Shout) as machine, pytest.raises(ExceptionGroup) as raised:
+            machine.do(functools.partial(fail, line, inner))
+        errors.append(raised.value)
+    assert [b"first" in capture_in(each) for each in errors] == [True, False]
+
+
+def test_a_cancelled_rule_is_shrunk():
+    class Machine(Shout):
+        faults = ()
+
+        @rule()
+        async def await_cancelled(self):
+            task = asyncio.create_task(asyncio.sleep(1))
+            task.cancel()
+            await task
+
+    error, steps = smallest_failure(Machine, stateful_step_count=3)
+    assert steps == ["await_cancelled()"]
+    assert "await_cancelled was cancelled" in str(error)
+    assert isinstance(error.__cause__, asyncio.CancelledError)
+
+
+@pytest.mark.parametrize("waits", ["async", "blocking"])
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+def test_the_exception_of_a_task_in_a_group_that_spans_rules_fails_the_example(library, waits):
+    create_group = (
+        asyncio.TaskGroup if library == "asyncio" else pytest.importorskip("anyio").create_task_group
+    )
+
+    async def fails():
+        await asyncio.sleep(1)
+        raise KeyError("background")
+
+    async def start():
+        group.create_task(fails()) if library == "asyncio" else group.start_soon(fails)
+
+    async def teardown(self):
+        await Shout.teardown(self)
+        await stack.aclose()
+
+    async def enter():
+        return await stack.enter_async_context(create_group())
+
+    def run_rules():
+        machine.do(start)
+        machine.let_time_pass(2) if waits == "async" else machine.do(lambda: time.sleep(2))
+        raise LookupError("a later symptom")
+
+    stack = contextlib.AsyncExitStack()
+    with pytest.raises(ExceptionGroup) as raised, example_of(shouting(teardown=teardown)) as machine:  # noqa: PT012
+        group = machine.do(enter)
+        run_rules()
+    assert [repr(each) for each in raised.value.exceptions] == ["KeyError('background')"]
+    assert raised.value.__context__ is None
+
+
+def test_an_exception_group_of_teardown_is_only_noted_after_another_failure():
+    def teardown(self):
+        self.sock.close()
+        raise ExceptionGroup("", [KeyError("late")])
+
+    with pytest.raises(ZeroDivisionError, match="late"), example_of(shouting(teardown=teardown)) as machine:
+        machine.do(lambda: 1 / 0)
+
+
+@pytest.mark.parametrize("where", ["server", "rule", "start"])
+def test_a_real_timeout_ends_the_test_and_hypothesis_does_not_repeat_the_example(where, caplog):
+    def spin(place):
+        if place == where:
+            spins.append(place)
+            signal.raise_signal(signal.SIGUSR1)
+
+    async def handle(reader, writer):
+        spin("server")
+        await shout(reader, writer)
+
+    async def start():
+        spin("start")
+        await serve()
+
+    def init(self):
+        Shout.__init__(self)
+        spin("rule")
+
+    spins = []
+    server = {"server": start} if where == "start" else {"server": handle, "tcp": 7}
+    before = signal.signal(signal.SIGUSR1, lambda *_: pytest.fail("Timeout"))  # as pytest-timeout does
+    try:
+        with pytest.raises(Interrupted, match="Timeout"):
+            smallest_failure(shouting(__init__=init, **server))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert spins == [where]
+    assert "stop() is ignored" not in caplog.text
+
+
 @each_server
 def test_an_exception_in_may_raise_fails_no_example(server):
     with example_of(shouting(may_raise=LookupError, **server)) as machine:
@@ -630,6 +797,37 @@ def test_a_method_with_hypothesis_own_decorator_is_refused_before_it_reaches_the
         shouting(wrong=method)()
 
 
+def test_an_async_client_in_a_plain_method_is_explained():
+    with pytest.raises(RuntimeError, match=r"Shouting\.__init__ needs an event loop.*@initialize"):
+        shouting(__init__=lambda self: asyncio.get_running_loop())()
+
+
+def test_a_blocking_client_in_an_async_rule_is_explained():
+    async def blocks():
+        machine.sock.settimeout(5)
+        machine.ask_blocking(b"a\n")
+
+    with example_of(Shout) as machine:
+        with pytest.raises(TimeoutError, match="stopped the event loop for 5 virtual seconds"):
+            machine.do(blocks)
+        with pytest.raises(ZeroDivisionError) as raised:
+            machine.do(lambda: time.sleep(5) or 1 / 0)
+        assert "event loop" not in str(raised.value.__notes__)
+
+
+def test_an_async_rule_cannot_let_time_pass_without_awaiting():
+    async def pauses():
+        machine.let_time_pass(1)
+
+    with example_of(Shout) as machine, pytest.raises(FuzzError, match=r"await asyncio\.sleep"):
+        machine.do(pauses)
+
+
+def test_a_machine_with_only_the_built_in_rules_is_refused():
+    with pytest.raises(FuzzError, match="it has no rule"):
+        type("Empty", (NetworkMachine,), {"server": serve, "undecorated": coroutine})()
+
+
 def test_a_precondition_cannot_reach_a_real_program_at_the_servers_address():
     def connects(self):
         with socket.socket() as sock:
@@ -725,13 +923,15 @@ async def fails_to_start():
     ("attributes", "kind", "text"),
     [
         ({"server": None}, FuzzError, "it has no server"),
-        ({"server": shout}, FuzzError, "a handler needs a port"),
+        ({"server": shout}, FuzzError, "a handler needs a port.*set `tcp`"),
         ({"server": fails_to_start}, ConnectionRefusedError, "no database"),
         ({"tcp": 81}, FuzzError, "does not listen on port 81"),
         ({"tcp": 7, "udp": 7}, FuzzError, "both `tcp` and `udp`"),
         ({"faults": ["cut"]}, FuzzError, "no fault is named 'cut' .*split"),
         ({"vpcs": "blue"}, FuzzError, "no list of names"),
         ({"lose_packets": rule()(plain)}, FuzzError, "lose_packets: a built-in rule has this name"),
+        ({"wrong": precondition(coroutine)(rule()(plain))}, FuzzError, "async precondition is always true"),
+        ({"wrong": rule()(precondition(coroutine)(plain))}, FuzzError, "async precondition is always true"),
         ({"pauses_s": []}, FuzzError, "seconds above 0"),
         ({"timeout_s": float("inf")}, FuzzError, "seconds above 0"),
         ({"setup_network": coroutine}, FuzzError, "setup_network: .*cannot be async"),

@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import inspect
 import logging
 import sys
-import tempfile
-import traceback
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Final
 
 from hypothesis.errors import HypothesisException, StopTest
 
@@ -25,14 +22,20 @@ from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.types import SECOND
 from juneau.testing.fuzz.async_rules import real_network_guard
 from juneau.testing.fuzz.async_rules.faults import Faults
+from juneau.testing.fuzz.async_rules.reports import StepCancelled, capture_path, interruptible
 from juneau.testing.fuzz.exceptions import summarize
 from juneau.testing.fuzz.run import FLIGHT_S
-from juneau.testing.fuzz.target import Target, Testbed, patch_process
+from juneau.testing.fuzz.target import FuzzError, Target, Testbed, patch_process
 from juneau.testing.network import Host, OutOfTime, Stuck
 from juneau.testing.network.fixture_task import FixtureTask
 from juneau.testing.network.hosts.capture import CaptureLog, Recording
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, TaskOwner, running_boot
 from juneau.testing.services import LOGS
+
+_LONG_STALL_S: Final = 0.1
+"""The virtual seconds from which a blocked event loop may explain a failure. A threaded server answers a
+blocking call sooner.
+"""
 
 
 class Example:
@@ -52,6 +55,8 @@ class Example:
         self._timeout_s = timeout_s
         self._has_started = False
         self._is_in_step = False
+        self._uncaught: list[BaseException] = []
+        """The exceptions of the server and of background tasks that have failed the example."""
         self.clients: list[Host] = []
         """The hosts on which rules run. The first is the default."""
         self.pods: dict[str, Host] = {}
@@ -115,37 +120,62 @@ class Example:
         if self._is_in_step:  # one rule calls another
             return step() if self.net.loop.is_running() else self._awaited(step())
 
+        self.net.threads.stalls.clear()
         try:
             return self._run_on_host(name, step, has_faults, self._timeout_s + waits_s)
         except (HypothesisException, StopTest, KeyboardInterrupt):  # no failure of the example, as `assume`
             raise
         except BaseException as error:
+            self._explain_mistakes(name, error)
             self._add_capture(error)
             raise
 
     def wait(self, seconds: float) -> None:
         """Let virtual time pass, as a step of its own."""
         __tracebackhide__ = True
+        if self.net.loop.is_running():
+            raise FuzzError(
+                "let_time_pass: an async rule cannot call it (use `await asyncio.sleep(seconds)`)"
+            )
         self.run_step("let_time_pass", lambda: asyncio.sleep(seconds), waits_s=seconds)
 
     def _run_on_host(self, name: str, step: Callable[[], Any], has_faults: bool, limit_s: float) -> Any:
         __tracebackhide__ = True
         faults = self.faults.during_rule() if has_faults else contextlib.nullcontext(False)
+        # The step's error is kept, and not handled while the network runs on. It would become the context of
+        # the server's exception, and Hypothesis would report that again for each symptom that a client has.
+        failure: Exception | None = None
         self._is_in_step = True
         try:
-            with self._patched(), self.net.entered(self.clients[0]):
+            with self._patched(), self.net.entered(self.clients[0]), _as_current_loop(self.net.loop):
                 try:
                     with faults as may_be_held_up, self._time_limit(name, limit_s):
                         result = self._awaited(step())
-                except (HypothesisException, Stuck):
+                except HypothesisException:
                     raise
-                except Exception:
+                except Exception as error:  # noqa: BLE001 (it is raised below)
+                    failure = error
+                if failure is None:
+                    self._task.run(lambda: self._let_server_react(may_be_held_up))
+                elif not isinstance(failure, Stuck) and not self._is_uncaught(failure):
                     # A server may close the connection before it raises the exception that is the cause.
                     self._task.run(lambda: asyncio.sleep(FLIGHT_S))
-                    raise
-                self._task.run(lambda: self._let_server_react(may_be_held_up))
+        except asyncio.CancelledError as error:
+            raise StepCancelled(
+                f"{self._name}.{name} was cancelled (if a task group has done that, leave the group in an"
+                " async `teardown`, which then shows the exception of its task)"
+            ) from error
+        except Exception as cause:
+            if failure is None:
+                raise
+            if not self._is_uncaught(failure):  # otherwise the earlier exception is the cause
+                summary = f"{type(failure).__name__}: {failure}".removesuffix(": ")
+                cause.add_note(f"{self._name}.{name} has failed too, with {summary}")
+                raise
         finally:
             self._is_in_step = False
+        if failure is not None:
+            raise failure
         return result
 
     def _awaited(self, returned: Any) -> Any:
@@ -198,12 +228,29 @@ class Example:
                 self._add_capture(error)
                 raise
 
+    def is_from_cancellation(self, failure: BaseException) -> bool:
+        """Return whether `failure` follows a cancellation of the task in which the async steps run."""
+        if isinstance(failure, StepCancelled):
+            return True
+        return self._task.was_cancelled_between_steps and not self._is_uncaught(failure)
+
+    def _explain_mistakes(self, name: str, error: BaseException) -> None:
+        """Add a note to `error` if the step has used an async client as a blocking one, or the reverse."""
+        if isinstance(error, RuntimeError) and str(error) == "no running event loop":
+            error.add_note(
+                f"{self._name}.{name} needs an event loop, which runs only in an `async def`. Create async"
+                " clients in an async method with @initialize()."
+            )
+        blocked_s = sum(self.net.threads.stalls[host.name] for host in self.clients) / SECOND
+        if blocked_s >= _LONG_STALL_S:
+            error.add_note(
+                f"A blocking call in async code of {self._name}.{name} has stopped the event loop for"
+                f" {blocked_s:g} virtual seconds, and so an async server too. Call a blocking client from a"
+                " plain `def`, or with asyncio.to_thread."
+            )
+
     def _add_capture(self, error: BaseException) -> None:
-        # Hypothesis tells failures apart by class and line, and runs the smallest example of each one last.
-        # That example thus overwrites the captures of the larger ones.
-        *_, (frame, line) = traceback.walk_tb(error.__traceback__)
-        place = f"{Path(frame.f_code.co_filename).stem}-{line}"
-        path = _directory() / f"{self._name}-{type(error).__name__}-{place}.pcapng"
+        path = capture_path(self._name, error)
         self._packets.save(path)
         error.add_note(f"Packets: {path}")
 
@@ -216,7 +263,7 @@ class Example:
 
         # A handler of ours would miss the records of loggers that do not propagate, such as uvicorn's.
         patch = AttributePatch(logging.Logger, "filter", observed)
-        with real_network_guard.suspended(), patch_process() as undo:
+        with interruptible(), real_network_guard.suspended(), patch_process() as undo:
             patch.apply()
             undo.callback(patch.undo)
             yield
@@ -235,6 +282,7 @@ class Example:
             return True
 
         if logger in LOGS:  # `ServiceNetwork` fails the run for each record that reaches these loggers
+            self._uncaught.append(error)
             return not self._is_allowed(error)
 
         # What asyncio logs has passed `_on_uncaught` already, or is a future of an earlier example that the
@@ -248,7 +296,11 @@ class Example:
     def _on_uncaught(self, error: BaseException, boot: Any) -> None:
         if not self._is_allowed(error):
             error.add_note(f"Uncaught on the host {boot.host.name}, at {self.net.now:.6f} virtual seconds.")
+            self._uncaught.append(error)
             self.net.fail(error)
+
+    def _is_uncaught(self, error: BaseException) -> bool:
+        return any(error is each for each in self._uncaught)
 
     def _is_allowed(self, error: BaseException) -> bool:
         """Return whether `error` is expected, such as a lost connection. None is while the server starts."""
@@ -266,6 +318,17 @@ def running_on(boot: TaskOwner | None) -> Iterator[None]:
         CURRENT_BOOT.set(before)
 
 
-@functools.cache
-def _directory() -> Path:
-    return Path(tempfile.mkdtemp(prefix="juneau-fuzz-"))
+@contextlib.contextmanager
+def _as_current_loop(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """During the block, let `asyncio.get_event_loop` return `loop` in plain functions too.
+
+    Some clients, such as grpclib's, store that loop when they are created. `set_event_loop` cannot be undone,
+    because asking for the previous loop would create one.
+    """
+    get_policy = getattr(asyncio.events, "_get_event_loop_policy", None) or asyncio.get_event_loop_policy
+    of_thread: Any = getattr(get_policy(), "_local", SimpleNamespace(_loop=None))
+    before, of_thread._loop = of_thread._loop, loop
+    try:
+        yield
+    finally:
+        of_thread._loop = before

@@ -12,12 +12,13 @@ from datetime import datetime
 from typing import Any, ClassVar, Final, TypeAlias
 
 import hypothesis
-from hypothesis import stateful
+from hypothesis import Phase, stateful
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine
 
 from juneau.testing.fuzz.async_rules.example import Example, running_on
 from juneau.testing.fuzz.async_rules.faults import OUTAGE_S
+from juneau.testing.fuzz.async_rules.reports import Interrupted
 from juneau.testing.fuzz.machine_run import LOSS_S
 from juneau.testing.fuzz.options import check_call_runs, check_outside_network, faults_of, steps_of
 from juneau.testing.fuzz.run import PATIENCE_S
@@ -145,7 +146,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        cls.TestCase.setUp = _drop_default_deadline  # type: ignore[method-assign,assignment]
+        cls.TestCase.setUp = _adjust_default_settings  # type: ignore[method-assign,assignment]
 
     # For subclasses
 
@@ -282,20 +283,39 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         if example.net.loop.is_closed():
             return
 
-        has_failed = sys.exception() is not None
+        failure = sys.exception()
+        has_failed = failure is not None
         close_clients = functools.partial(type(self).teardown, self)
         try:
-            if has_failed:
-                with contextlib.suppress(Exception):  # it must not hide why the example has failed
-                    example.run_step("teardown", close_clients)
-            else:
+            if failure is None:
                 example.run_step("teardown", close_clients)
                 example.wait(_END_S)
+            elif not isinstance(failure, Interrupted):  # without a time limit, `teardown` could hang too
+                _tear_down_after(failure, example, close_clients)
         except BaseException:
             has_failed = True
             raise
         finally:
             example.close(has_failed=has_failed)
+
+
+def _tear_down_after(failure: BaseException, example: Example, close_clients: Callable[[], Any]) -> None:
+    """Run the `teardown` of an example that has failed. Its own error must not hide `failure`.
+
+    But a task group raises the exceptions of its tasks only when `teardown` leaves it, and they may be the
+    cause.
+    """
+    __tracebackhide__ = True
+    is_from_cancellation = example.is_from_cancellation(failure)
+    try:
+        example.run_step("teardown", close_clients)
+    except ExceptionGroup as group:
+        group.__context__ = None  # Hypothesis would report it again for each step that it has cancelled
+        if is_from_cancellation:
+            raise
+        failure.add_note(f"`teardown` has then raised {group!r}")
+    except Exception:  # noqa: BLE001, S110 (the clients may be broken, or were never created)
+        pass
 
 
 @functools.cache
@@ -324,6 +344,14 @@ def _check_definition(kind: type[NetworkMachine]) -> None:
                 " network, or never be awaited (import rule, initialize and invariant from"
                 " juneau.testing.fuzz)"
             )
+        if any(map(inspect.iscoroutinefunction, step.preconditions)):
+            raise FuzzError(
+                f"{name}.{method_name}: an async precondition is always true (remove its `async`)"
+            )
+
+    # Hypothesis refuses a machine without rules, but would count the built-in ones.
+    if not any(hasattr(method, "runs_on_host") for _, method in inspect.getmembers(kind, inspect.isfunction)):
+        raise FuzzError(f"{name}: it has no rule, so it would test nothing (decorate a method with @rule())")
 
 
 @functools.cache
@@ -341,11 +369,17 @@ def _add_fault_rules(kind: type[NetworkMachine], faults: frozenset[str]) -> None
         setattr(kind, _FAULT_RULE + fault, built_in)
 
 
-def _drop_default_deadline(test: Any) -> None:
-    """Turn off the deadline of a machine's `TestCase`, unless the user has chosen it.
+def _adjust_default_settings(test: Any) -> None:
+    """Turn off the deadline and the phase `explain` of a machine's `TestCase`, unless the user has chosen
+    another deadline or other phases.
 
     A machine has no deadline by default, but `@settings(max_examples=…)` brings back that of 200 ms. Starting
     the server and a few rules take longer on a busy machine, which says nothing about the server.
+
+    For `explain`, Hypothesis traces each line of the simulated network while it shrinks. That is several
+    times slower, and the lines that it then names are mostly juneau's.
     """
+    if set(test.settings.phases) == set(Phase):
+        test.settings = hypothesis.settings(test.settings, phases=set(Phase) - {Phase.explain})
     if test.settings.deadline == hypothesis.settings().deadline:
         test.settings = hypothesis.settings(test.settings, deadline=None)

@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -185,6 +186,8 @@ class ThreadScheduler:
         self._spin_left = 0
         self.spun: Micros = 0
         """The total virtual microseconds of the pauses that were inserted because code was busy waiting."""
+        self.stalls: Counter[str] = Counter()
+        """The total virtual microseconds for which calls have blocked the running loop, by host name."""
         self.executors = ExecutorTable(self.run_first_slice)
         self.loop_thread = threading.get_ident()
         """The ident of the last thread that has entered the network and is not a simulated one. That thread
@@ -350,12 +353,17 @@ class ThreadScheduler:
         """Run packets, the stacks' timers and threads, but not the event loop, until `ready()` is true,
         `deadline` has come, or nothing is pending.
         """
-        with self._stalled() as step:
-            while not ready():
-                if self.run_ready():
-                    continue
-                if (deadline is not None and self._clock.now >= deadline) or not step(deadline):
-                    break
+        boot, began = running_boot(), self._clock.now
+        try:
+            with self._stalled() as step:
+                while not ready():
+                    if self.run_ready():
+                        continue
+                    if (deadline is not None and self._clock.now >= deadline) or not step(deadline):
+                        break
+        finally:
+            if boot is not None:
+                self.stalls[boot.host.name] += self._clock.now - began
 
     def spin(self, *, in_callbacks: bool = True) -> None:
         """Count a non-blocking call, and advance time after many of them.
