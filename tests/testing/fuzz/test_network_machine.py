@@ -367,6 +367,14 @@ def test_a_split_cuts_the_data_of_the_next_rule_only(server):
         assert pieces_of_reply(machine, b"abcd\n") == [5]
 
 
+def test_many_splits_are_small_enough_to_cut_a_short_message():
+    sizes = []
+    kind = shouting(faults=["split"], split_segments=lambda self, size: sizes.append(size))
+    assert smallest_failure(kind, max_examples=30, stateful_step_count=20, derandomize=True) == (None, [])
+    assert sum(size <= 4 for size in sizes) > len(sizes) / 3
+    assert max(sizes) > 32
+
+
 def test_a_large_packet_is_split_into_at_most_256_pieces():
     with example_of(Shout) as machine:
         machine.split_segments(1)

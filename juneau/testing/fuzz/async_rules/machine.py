@@ -28,7 +28,8 @@ from juneau.testing.network.scheduler.loop import running_boot
 
 _DIRECTIONS: Final = st.sampled_from(["request", "reply"])
 _FAULTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
-    "split": ("split_segments", {"size": st.integers(1, 64)}),
+    # Half of the sizes are small, because a piece of most other sizes holds a whole short message.
+    "split": ("split_segments", {"size": st.integers(1, 4) | st.integers(1, 64)}),
     "loss": ("lose_packets", {"direction": _DIRECTIONS}),
     "delay": ("delay_packets", {"ms": st.sampled_from([1, 10, 100])}),
     "pause": ("let_time_pass", {}),  # it draws from the class's `pauses_s`
