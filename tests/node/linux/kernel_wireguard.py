@@ -101,6 +101,20 @@ def check_the_key_lives_as_long_as_the_namespace(one, two):
     assert wait_until(try_to_open) != two.key
 
 
+def check_a_taken_port_leaves_no_tunnel(end):
+    end.inside(end.tunnel.remove)
+    with end.inside(lambda: socket.socket(type=socket.SOCK_DGRAM)) as other_program:
+        other_program.bind(("", end.tunnel.port))
+        try:
+            outcome = end.open()
+        except PlaneError as error:
+            outcome = str(error)
+
+    assert f"is UDP port {end.tunnel.port} in use?" in outcome
+    assert not end.tunnel.netns.exists()
+    assert [name for _, name in end.inside(socket.if_nameindex)] == ["lo", "eth0"]
+
+
 def main():
     wireguard.check_kernel()
     script = "ip netns add k1; ip netns add k2; ip -n k1 link add eth0 type veth peer eth0 netns k2"
@@ -116,6 +130,7 @@ def main():
 
     check_many_peers(one, two)
     check_the_key_lives_as_long_as_the_namespace(one, two)
+    check_a_taken_port_leaves_no_tunnel(one)
     print("the encrypted overlay works on the kernel's WireGuard")
 
 
