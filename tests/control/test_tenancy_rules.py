@@ -142,3 +142,11 @@ def test_only_the_end_of_an_exclusion_gets_a_warning(expression, warns):
     objects.put(selecting(f"{{matchExpressions: [{{key: team, operator: {expression}}}]}}"))
     old, new = namespace(team="old"), namespace(team="new")
     assert any(isolation_warnings.find(objects, new, old, STRICT)) == warns
+
+
+@pytest.mark.parametrize("expression", ["DoesNotExist", "NotIn, values: [old]"])
+def test_the_removal_of_a_label_that_excluded_a_namespace_gets_a_warning(expression):
+    objects = kit.existing()
+    objects.put(selecting(f"{{matchExpressions: [{{key: team, operator: {expression}}}]}}"))
+    [warning] = isolation_warnings.find(objects, namespace(), namespace(team="old"), STRICT)
+    assert "its label team no longer excludes it" in str(warning)

@@ -226,6 +226,32 @@ def test_an_application_that_cannot_start_twice_needs_a_function():
         run(of_object)
 
 
+def test_an_aiohttp_application_that_cannot_start_twice_gets_the_same_advice():
+    starts = [1]
+
+    async def start(app):
+        starts.pop()
+
+    app = web.Application()
+    app.on_startup.append(start)
+    shop = shop_of(app)
+    with ServiceNetwork(shop) as net:
+        net.vpc("blue")
+    with pytest.raises(CannotRun, match=r"IndexError.*give `app` a function"), ServiceNetwork(shop) as net:
+        net.vpc("blue")
+
+
+@pytest.mark.parametrize("key", ["pod", "vpc", "storage_key"])
+def test_a_lifespan_may_not_yield_what_identifies_the_caller(key):
+    @asynccontextmanager
+    async def lifespan(app):
+        yield {key: "mine"}
+
+    shop = shop_of(FastAPI(lifespan=lifespan))
+    with pytest.raises(CannotRun, match=f"the lifespan yields '{key}'"), ServiceNetwork(shop) as net:
+        net.vpc("blue")
+
+
 def test_a_failed_startup_is_tried_again():
     failures = [ConnectionRefusedError(), ConnectionRefusedError()]
 

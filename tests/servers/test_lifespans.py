@@ -3,7 +3,7 @@
 import asyncio
 import subprocess
 import sys
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 
 import hypercorn.asyncio
 import pytest
@@ -267,6 +267,42 @@ def test_a_startup_that_fails_in_one_vpc_breaks_no_other(make, run):
             net.vpc("green")
         assert b"open" in net.run(get(), on=pod)
     assert events[-1] == "stop"
+
+
+def cancel_startup(run, app, events):
+    """Let a service give up a startup that hangs. Return the events that follow while the service runs on."""
+
+    async def main():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await run(app)
+        await (await asyncio.start_server(print, port=7000)).serve_forever()
+
+    with ServiceNetwork(main) as net:
+        net.vpc("blue")
+        net.loop.run_until_complete(asyncio.sleep(10))
+        return list(events)
+
+
+@pytest.mark.parametrize("run", [uvicorn_serve, hypercorn_serve])
+def test_a_cancelled_server_cancels_the_startup_of_its_application(run):
+    async def app(scope, receive, send):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            events.append("cancelled")
+
+    events = []
+    assert cancel_startup(run, app, events) == ["cancelled"]
+
+
+def test_a_cancelled_startup_of_aiohttp_exits_the_contexts_that_it_has_entered():
+    async def hang(app):
+        await asyncio.Event().wait()
+
+    app = aiohttp_app(events := [])
+    app.on_startup.append(hang)
+    assert cancel_startup(runner_without_cleanup, app, events) == ["start", "stop"]
 
 
 LATE_IMPORT = """

@@ -161,6 +161,28 @@ async def test_each_udp_response_is_counted():
     assert binding.events == {"udp.requests": 3, "udp.responses": 3, "udp.responses_too_late": 1}
 
 
+@pytest.mark.parametrize(
+    "error", [ValueError(), SystemExit(3), KeyboardInterrupt(), asyncio.CancelledError()]
+)
+async def test_whatever_a_plain_udp_handler_or_a_batch_handler_raises_is_only_counted(error):
+    binding = bind_udp(Mock(side_effect=error), handle_batch=Mock(side_effect=error))
+    binding._transport.peer_of.return_value = CLIENT
+    try:
+        binding.datagram_received(b"ping", CLIENT)
+        left = binding.on_batch([b"a", b"b"], None)
+    except BaseException as escaped:  # noqa: BLE001 - pytest would end the whole run at a KeyboardInterrupt
+        pytest.fail(f"{escaped!r} would have reached the event loop")
+    assert left == [b"a", b"b"]
+    assert binding.events["udp.handler_errors"] == 2
+
+
+@pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
+async def test_a_udp_handler_may_return_any_kind_of_bytes(kind):
+    binding = bind_udp(lambda *_: kind(b"pong"))
+    binding.datagram_received(b"ping", CLIENT)
+    binding._transport.sendto.assert_called_once_with(b"pong", CLIENT)
+
+
 async def test_a_udp_handler_is_accepted_work_until_its_binding_ends():
     binding = bind_udp(wait_forever)
     assert binding.on_batch is None

@@ -3,6 +3,8 @@
 import asyncio
 import io
 import logging
+import sys
+from types import ModuleType
 
 import pytest
 import uvicorn
@@ -138,6 +140,36 @@ def test_access_lines_and_errors_name_the_vpc(form, formatter, caplog, monkeypat
     assert access.stream.getvalue().count("vpc=green") == 1
     assert "Exception in ASGI application vpc=green\n" in of_server.stream.getvalue()
     assert of_app.stream.getvalue() == "no price for tea vpc=green\n"
+
+
+AIOHTTP_PARTS = dict.fromkeys(
+    ["remote_address", "request_start_time", "first_request_line", "response_status", "response_size"], "-"
+)
+
+
+@pytest.mark.parametrize(
+    ("logger", "extra", "line"),
+    [
+        ("uvicorn.error", {}, "text vpc=blue"),
+        # An access line in a program's own format lacks parts of the default format, or has other types.
+        ("aiohttp.access", {}, "text"),
+        ("aiohttp.access", AIOHTTP_PARTS | {"request_header": None}, "text"),
+    ],
+)
+def test_a_line_of_a_web_server_in_a_handler_of_the_program(logger, extra, line, monkeypatch):
+    class Shop(VpcService):
+        tcp_ports = (8000,)
+
+        async def handle_tcp(self, reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            vpc_in_log.add_to_web_servers()
+            logging.getLogger(logger).warning("text", extra=extra)
+
+    monkeypatch.setitem(sys.modules, "aiohttp", sys.modules.get("aiohttp", ModuleType("aiohttp")))
+    handler = output_of(logger, monkeypatch)
+    with ServiceNetwork(Shop) as net:
+        net.run(ask(), on=net.pod("blue"))
+    assert handler.stream.getvalue() == f"{line}\n"
 
 
 def test_only_our_format_names_the_vpc_of_a_handlers_lines(caplog, monkeypatch):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from juneau.model import addressing
 from juneau.model.cluster import Pod
-from juneau.model.ids import Mac, Protocol, ServiceId, TenantId
+from juneau.model.ids import Mac, Protocol, ServiceId, TenantId, Vip
 from juneau.services import (
     FunctionService,
     Listener,
@@ -21,11 +21,13 @@ from juneau.services import (
     ServiceHost,
     VirtualService,
     get_readiness,
+    readiness,
 )
 from juneau.services.dns.service import DnsService
 from juneau.services.framework import QuestionError
-from juneau.services.runtime.service_host import ListenerId, StartBinding, StopBinding, reconcile
-from tests.services.service_fakes import FakeMaps, FakeStack, settle, spec, subnet, view
+from juneau.services.runtime.desired_bindings import ListenerId, StartBinding, StopBinding, reconcile
+from juneau.testing.services.node import new_worker
+from tests.services.service_fakes import MAC, FakeMaps, FakeStack, settle, spec, subnet, view
 
 A, B = subnet("a-net", "a", 100), subnet("b-net", "b", 200)
 
@@ -464,4 +466,105 @@ async def test_a_new_subnet_with_the_name_and_id_of_a_deleted_one_inherits_no_bi
     await world.host.update(view(replace(A, uid="second")))
     assert [binding.active for binding in earlier] == [False, False]
     assert len(world.bound()) == 2
+    await world.host.close()
+
+
+# One service's error does not affect another
+
+
+class OwnError(Exception):
+    """A class that no `except` clause of juneau can name."""
+
+
+async def test_an_error_in_view_changed_is_logged_and_the_next_service_is_told(caplog):
+    class Failing(Echo):
+        offset = 4
+
+        def view_changed(self, vpcs):
+            raise OwnError
+
+    class Told(Echo):
+        def view_changed(self, vpcs):
+            self.log.append("view")
+
+    world = World(Failing(), told := Told())
+    await world.host.update(view(A))
+    await world.host.update(view(A, B))
+    assert told.log == ["start", "view"]
+    assert "service failing: view_changed failed" in caplog.text
+    await world.host.close()
+
+
+async def test_a_listener_with_an_unknown_option_fails_alone():
+    class Odd(Echo):
+        def listeners(self):
+            return [Listener(Protocol.TCP, 7, protocol_factory=asyncio.Protocol, options={"name": "twice"})]
+
+    world = World(Odd(), DnsService(upstreams=()))
+    await world.host.update(view(A))
+    [error] = world.errors()
+    assert "multiple values for keyword argument 'name'" in error
+    assert world.bound() == [(100, "10.80.0.2:53/tcp"), (100, "10.80.0.2:53/udp")]
+    await world.host.close()
+
+
+async def test_an_address_that_another_process_has_is_reported_at_each_port():
+    class Serving(Echo):
+        async def serve(self, vpc):
+            await asyncio.Event().wait()
+
+    world = World(Serving())
+    world.registry.assign(Vip(TenantId(1, 100), IPv4Address("10.80.0.3"), MAC), "other")
+    await world.host.update(view(A))
+    assert ["belongs to the worker other" in error for error in world.errors()] == [True, True]
+    await world.host.close()
+
+
+async def test_a_handler_that_outlasts_the_grace_period_is_reset(monkeypatch):
+    monkeypatch.setattr(asyncio, "timeout", lambda _: asyncio.timeout_at(0))
+    world = World(Echo())
+    await world.host.update(view(A))
+    connection = world.stacks[1].connect(7)
+    await settle()
+    await world.host.close(has_grace=True)
+    assert (connection.state, world.bound()) == ("reset", [])
+
+
+async def test_the_reasons_of_process_package_start_and_vpc_are_all_reported(monkeypatch):
+    class Loading(Echo):
+        async def start(self):
+            get_readiness().set_not_ready("of start")
+
+        async def serve(self, vpc):
+            get_readiness().set_not_ready(f"of {vpc.name}")
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(readiness.OF_PROCESS, "reason", "of the process")
+    with new_worker():
+        get_readiness().set_not_ready("of the package")
+        world = World(Loading())
+    await world.host.update(view(A, B))
+    await settle()
+    assert world.host.not_ready("a-net") == {"loading": "of the process; of the package; of start; of a"}
+    await world.host.close()
+
+
+async def test_a_service_without_a_binding_stops_in_a_deleted_subnet():
+    class Portless(VirtualService):
+        offset = 3
+
+        async def serve(self, vpc):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                stopped.set()
+
+    stopped = asyncio.Event()
+    world = World(Portless())
+    await world.host.update(view(A))
+    await settle()
+    await world.host.update(view())
+    await settle(100)
+    assert stopped.is_set()
+    assert world.stacks[1].addresses == set()
     await world.host.close()

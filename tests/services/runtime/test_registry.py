@@ -528,6 +528,55 @@ async def test_the_node_daemon_cannot_bind_at_the_address_of_a_worker(world):
     world.registry.unassign(vip, "package")
 
 
+# The packet plane raises its own PlaneError, so these errors are no OSError.
+
+
+def fail_at(world, step, error):
+    def check(name):
+        if name == step:
+            raise error
+
+    world.maps._step = check
+
+
+async def test_an_address_that_the_maps_refuse_is_not_assigned(world):
+    vip = Vip(TENANT, spec().addr.ip, spec().service_mac)
+    world.maps.vips.add(vip)  # the fake raises at the removal of an entry that it lacks
+    fail_at(world, "add_vip", RuntimeError("full"))
+    with pytest.raises(BindError, match="full"):
+        world.registry.assign(vip, "shop")
+    assert world.registry.bound() == ((), ())
+
+
+async def test_a_port_that_the_maps_refuse_is_not_programmed(world):
+    world.maps.services.add(spec())  # the fake raises at the removal of an entry that it lacks
+    fail_at(world, "bind_service", RuntimeError("full"))
+    with pytest.raises(BindError, match="full"):
+        world.registry.program(spec())
+    assert world.registry.bound() == ((), ())
+
+
+@pytest.mark.parametrize("error", [RuntimeError, SystemExit])
+async def test_any_error_at_a_new_address_removes_it_from_the_stack(world, error):
+    fail_at(world, "add_vip", error)
+    with pytest.raises(error):
+        world.registry.set_gateway(Vip(TENANT, spec().addr.ip, spec().service_mac))
+    assert (world.registry.bound(), world.stack.addresses) == (((), ()), set())
+
+
+@pytest.mark.parametrize("step", ["unbind_service", "remove_vip"])
+async def test_any_error_of_the_maps_leaves_no_listener_and_is_counted(world, step):
+    binding = await world.registry.listen_tcp(spec(), silent)
+    fail_at(world, step, RuntimeError("gone"))
+    await binding.unregister()
+
+    assert (world.stack.servers, world.stack.addresses) == ({}, set())
+    assert world.registry.metrics.total("unbind_errors") == 1
+    assert len(world.maps.services) + len(world.maps.vips) == 1, "only the failed step has left its entry"
+    world.maps.services.clear()
+    world.maps.vips.clear()
+
+
 def test_tenants_above_the_limit_share_one_set_of_counters():
     metrics = Metrics()
     for subnet_id in range(1, MAX_LABELS + 3):
