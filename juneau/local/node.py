@@ -26,7 +26,6 @@ from juneau.node.stacks import Stacks
 from juneau.services import (
     Registry,
     ServiceError,
-    ServiceHost,
     VipMaps,
     VirtualService,
     members,
@@ -36,6 +35,7 @@ from juneau.services.draining import DrainEvent
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.open_servers import random_port
 from juneau.services.runtime import standalone
+from juneau.services.runtime.service_manager import ServiceManager
 
 _NODE: Final = "local"
 _FIRST_ID: Final = 2
@@ -75,12 +75,13 @@ class LocalNode:
         offer_port: Callable[[], int] = random_port,
         read_secret: Callable[[str], bytes] = secret_files.missing,
         secret_path: Callable[[str], Path] = secret_files.missing,
+        drain_event: DrainEvent | None = None,
     ) -> None:
         """Prepare a node for `services`. Raise ServiceError if they cannot be hosted.
 
         `maps` is told which ports are bound, in place of a node's BPF maps. `offer_port` chooses the port for
         a server that asks for any free one. `read_secret` returns the value of a key of the service's Secret,
-        and `secret_path` its file.
+        and `secret_path` its file. A drain or a stop sets `drain_event`.
         """
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
@@ -98,13 +99,14 @@ class LocalNode:
             lambda vpc_id, ip: self._interfaces[vpc_id],
         )
         self._registry = Registry(maps or standalone.NoMaps(), self.stacks.get)
-        self._host = ServiceHost(
+        self._host = ServiceManager(
             self._registry,
             services,
             self.view,
             offer_port=offer_port,
             read_secret=read_secret,
             secret_path=secret_path,
+            drain_event=drain_event,
         )
 
     def add_vpc(
@@ -146,16 +148,12 @@ class LocalNode:
         """Return each address, port and protocol at which a service listens in any of the VPCs, once."""
         return list(dict.fromkeys(spec.addr for spec in self._registry.bound()[1]))
 
-    def _use_drain_event(self, event: DrainEvent) -> None:
-        """Let a drain or a stop set `event`. Call it before `start`."""
-        self._host._drain_event = event
-
     def drain_applications(self) -> None:
         """Begin a drain, for services of every form."""
-        self._host._begin_drain()
+        self._host.begin_drain()
 
     def _accepted_work(self) -> list[tuple[str, int]]:
-        return self._host._accepted_work()
+        return self._host.accepted_work()
 
     def _connection_rows(self) -> list[dict[str, bool]]:
         """Return a row for each TCP connection of the services, which says whether it is finished."""

@@ -218,12 +218,12 @@ class _Worker(standalone.NoMaps):
             offer_port=self._offer_port,
             read_secret=lambda key: secret_files.read(key, self._secret_directory(key)),
             secret_path=lambda key: secret_files.locate(key, self._secret_directory(key)),
+            drain_event=draining.OF_PROCESS,
         )
         fd = self._config.capture_fd
         if fd is not None:
             node.stacks.on_new = lambda stack: stack.observe(_capture(fd))
         relay = Relay(node.add_vpc(VPC, settings=settings))
-        node._use_drain_event(draining.OF_PROCESS)
         self._node = node
         self._service = service
         self._relay = relay

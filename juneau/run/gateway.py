@@ -28,10 +28,11 @@ from juneau.run.egress import Egress, Grants
 from juneau.run.handlers import Handlers, addresses_of
 from juneau.run.local_servers import LocalServers
 from juneau.run.tls import TlsServer
-from juneau.services import Registry, ServiceError, ServiceHost, members
+from juneau.services import Registry, ServiceError, members
 from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.runtime import standalone
+from juneau.services.runtime.service_manager import ServiceManager
 
 _VPC: Final = "run"
 _ID: Final = 2
@@ -166,7 +167,7 @@ class Gateway:
         registry = Registry(
             standalone.NoMaps(), lambda _: fronted, flow_reports=self._reports, name_grants=self._grants
         )
-        host = ServiceHost(registry, services, view)
+        host = ServiceManager(registry, services, view)
         undo.push_async_callback(registry.close)
         undo.push_async_callback(host.close)
         errors = await standalone.bind(host, view)

@@ -77,6 +77,11 @@ class Metrics:
     export = Old("Metrics.snapshot, or a node's /metrics", "juneau.services.deprecated:export")
 
 
+def request_durations_of(metrics: Metrics) -> defaultdict[str, Counter[str]]:
+    """Return the counts of request durations, by service. This is not a method, which would be public."""
+    return metrics._request_durations
+
+
 def _is_tenant(key: object) -> bool:
     return isinstance(key, tuple) and len(key) == 2 and all(isinstance(number, int) for number in key)
 

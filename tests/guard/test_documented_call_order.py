@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from pkgutil import resolve_name
 from types import FrameType
+from unittest.mock import Mock
 
 import pytest
 
 from bench.rig.rig import LOOPS, Clock, Rig
 from bench.rig.workloads import STREAMS, Client, Handlers
+from juneau.node.workers.services.service_runner import _RemoteMaps
+from juneau.node.workers.services.view_replica import ViewReplica
+from juneau.services import Registry, VirtualService
+from juneau.services.runtime.service_manager import ServiceManager
+from tests.services.service_fakes import FakeStack, subnet, view
+from tests.waiting import until
 
 pytestmark = pytest.mark.interpreted
 
@@ -44,8 +53,8 @@ def recorded() -> Iterator[list[str]]:
         order.extend(called)
 
 
-def assert_in_order(steps: list[str], order: list[str]) -> None:
-    assert len(steps) >= 10
+def assert_in_order(steps: list[str], order: list[str], at_least: int = 10) -> None:
+    assert len(steps) >= at_least
     assert [step for step in steps if step not in order] == []
     assert sorted(steps, key=order.index) == steps
 
@@ -74,6 +83,32 @@ def test_from_a_frame_on_the_tap_to_the_handler() -> None:
         order = loop.run_until_complete(send_data())
     loop.close()
     assert_in_order(journey("From data on the TAP to the handler that waits for it"), order)
+
+
+async def test_from_a_deleted_subnet_to_its_closed_ports() -> None:
+    class Echo(VirtualService):
+        offset = 3
+        tcp_ports = (7,)
+
+    requests, changes_applied, stack = [], [], FakeStack()
+    deleted = subnet("a-net", "a", 100)
+    host = ServiceManager(Registry(_RemoteMaps(requests.append), lambda vpc_id: stack), [Echo()])
+    await host.update(view(deleted))
+    replica = ViewReplica(host, Mock(), changes_applied.append)
+    replica.add(("remove", deleted))
+    with recorded() as order:
+        following = asyncio.create_task(replica.run())
+        await until(lambda: changes_applied)
+    following.cancel()
+    await host.close()
+
+    title = "From a deleted Subnet to its closed ports"
+    assert_in_order(journey(title), order, at_least=9)
+    assert [(kind, is_wanted) for kind, _, is_wanted in requests[-2:]] == [("port", False), ("vip", False)]
+    assert (stack.servers, stack.addresses) == ({}, set())
+
+    of_daemon = DOC.partition(title)[2].partition("In the daemon,")[2].partition("\n\n")[0]
+    assert len([resolve_name(f"juneau.{name}") for name in re.findall(r"`([\w.]+)`", of_daemon)]) == 3
 
 
 def test_the_places_of_rules_exist() -> None:

@@ -83,5 +83,5 @@ def send(source, target, ifindex, subnet):
 
 MAPS: Final = """
 host = service.context.view.__closure__[0].cell_contents
-maps = host._registry._maps
+maps = host.ports.vips._maps
 """

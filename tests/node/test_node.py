@@ -68,7 +68,7 @@ async def start_handler(node: Node, subnet: str) -> None:
     """Deliver a datagram to the only service in `subnet`."""
     vni = node.view.subnets[subnet].vni
     (binding,) = (b for b in node.registry.bindings() if b.spec.tenant.subnet_id == vni)
-    binding._wait.__self__.datagram_received(b"x", ("10.0.0.1", 1))  # type: ignore[union-attr]
+    binding._port.wait_for_handlers.__self__.datagram_received(b"x", ("10.0.0.1", 1))
     await asyncio.sleep(0)
 
 

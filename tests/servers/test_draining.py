@@ -133,7 +133,7 @@ async def send_datagram(host):
 def test_work_without_a_connection_counts_until_it_ends(service, name, client):
     def busy_after(seconds):
         net.run(asyncio.sleep(seconds))
-        return [name for name, _ in net.node._services._accepted_work()]
+        return [name for name, _ in net.node._services.accepted_work()]
 
     with ServiceNetwork(service) as net:
         net.run(client(name), on=net.pod("blue"))

@@ -247,7 +247,7 @@ class LifeCycles(RuleBasedStateMachine):
         self.net.run(asyncio.sleep(10))
 
         starts = ServiceStarts()
-        for start in new._services._not_running():
+        for start in new._services.report.not_running():
             starts.update(*start)
         old_ports = [
             ServedPort(spec.service_id, spec.tenant.vpc_id, spec.addr.proto, spec.addr.port)

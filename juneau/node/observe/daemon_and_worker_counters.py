@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from juneau.base.time_slices import paced, run_paced
 from juneau.model.ids import TenantId
-from juneau.services.metrics import Labels
+from juneau.services.metrics import Labels, request_durations_of
 
 if TYPE_CHECKING:
     from juneau.node.node import Node
@@ -33,7 +33,7 @@ async def count(node: Node) -> NodeCounters:
     plane: Counter[str] = Counter()
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
-    durations = dict(node.registry.metrics._request_durations)  # a lab may run a package in the daemon
+    durations = dict(request_durations_of(node.registry.metrics))  # a lab may run a package in the daemon
 
     # The counters of the processes of services.
     of_workers = await node.workers.counters()

@@ -1,7 +1,17 @@
 """Runs services: binds them in each Subnet, gives them their settings, and restarts them.
 
-Start reading at `service_host`, which decides what must be bound. `registry` makes each binding.
-`hosted_service` decides where the code of a service runs, and `life_cycle` starts, restarts and stops it.
+`service_host` and `registry` have the public classes, which pass their calls on. The work is done here:
+
+    service_manager   follows the cluster, and decides what must be bound; start reading here
+    binding_table     starts and ends the bindings, and remembers those that have failed
+    port_table        opens and closes one port, step by step
+    vip_table         the virtual addresses, and all writes to the packet plane's maps
+    scope_binder      binds the servers that a service's own code opens
+    hosted_service    decides where the code of a service runs; it closes no port
+    life_cycle        starts, restarts and stops that code
+    status_report     tells where services listen, and why one does not
+
+docs/design/source-map.md lists the calls from a deleted Subnet to its closed ports, in both processes.
 """
 
 from juneau.deprecated import forward

@@ -2,19 +2,20 @@
 
 The service has one life cycle for the whole worker. While that one runs, a service with a `serve` or with
 objects has a further one in each VPC where it has an address.
+
+This module starts and stops only the code of the service. Its ports are opened and closed by `binding_table`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from contextvars import Context
 from functools import partial
-from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 from typing import Protocol as Interface
 
 from juneau.model.cluster import ClusterView, Vpc
@@ -25,15 +26,15 @@ from juneau.services import members, readiness
 from juneau.services.framework import FIRST_FOREIGN_ID, Listener, VirtualService, VpcService
 from juneau.services.hosting import web_servers
 from juneau.services.hosting.open_servers import Binder, OpenServers, Port
-from juneau.services.hosting.routing import Clients, Router, Upstreams, parse
-from juneau.services.metrics import Labels
+from juneau.services.hosting.routing import Router, Upstreams, parse
+from juneau.services.runtime.background_tasks import BackgroundTasks
 from juneau.services.runtime.desired_bindings import DesiredBindings
 from juneau.services.runtime.leftovers import Leftovers, Sweeper
 from juneau.services.runtime.life_cycle import LifeCycle, Program, State
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 from juneau.services.runtime.per_vpc_objects import ObjectInVpc, SharedMembers, VpcObjects
+from juneau.services.runtime.port_table import PortTable
 from juneau.services.runtime.programs import Serve, StartAndStop
-from juneau.services.runtime.registry import Registry
 from juneau.sockets.scope import current
 
 ALL_VPCS: Final = ""
@@ -58,20 +59,18 @@ class _HeldAddresses(NamedTuple):
 
 
 class Host(Interface):
-    """What a hosted service needs from its `ServiceHost`."""
+    """What a hosted service needs from its `ServiceManager`."""
 
-    _registry: Registry
-    _sweeper: Sweeper
-    _link_local: Mapping[str, IPv4Address]
-    _context: Context | None
-    _on_start_deadline: Callable[[], None]
+    view: ClusterView
+    ports: PortTable
+    tasks: BackgroundTasks
+    sweeper: Sweeper
+    on_start_deadline: Callable[[], None]
 
-    @property
-    def view(self) -> ClusterView: ...
-    def _binder(self, hosted: HostedService, vpc: Vpc | None) -> Binder: ...
-    def _clients_of(self, stack: AsyncStack) -> Clients: ...
-    def _on_outcome(self, hosted: HostedService, vpc: str) -> None: ...
-    def _is_starting_at(self, vpc: str, ip: int) -> bool: ...
+    def binder_for(self, hosted: HostedService, vpc: Vpc | None) -> Binder: ...
+    def router_for(self, hosted: HostedService, vpc: Vpc) -> Router: ...
+    def on_outcome(self, hosted: HostedService, vpc: str) -> None: ...
+    def is_starting_at(self, vpc: str, ip: int) -> bool: ...
 
 
 class HostedService:
@@ -216,18 +215,12 @@ class HostedService:
         """Return the object that holds the service's servers and sockets in a VPC. Create it at first use."""
         known = self.servers.get(vpc.name)
         if known is not None and known.router is not None and not known.router.vpc.is_same(vpc):
-            self._leave(vpc.name)  # `known` belongs to a deleted VPC with the same name
+            self._stop_code_in(vpc.name)  # `known` belongs to a deleted VPC with the same name
 
         if vpc.name in self.servers:
             return self.servers[vpc.name]
 
-        # The router decides whether a socket of the service leads to a Pod or to the node's network.
-        host = self._host
-        stack = cast(AsyncStack, host._registry.stack(vpc.vpc_id))
-        link_local = host._link_local.get(self.service.name)
-        router = Router(self.service, vpc, stack, host._clients_of(stack), self.upstreams, link_local)
-
-        servers = OpenServers(host._binder(self, vpc), router)
+        servers = OpenServers(self._host.binder_for(self, vpc), self._host.router_for(self, vpc))
         servers.handler_context = self._context_of_vpcs()
         self.servers[vpc.name] = servers
         self.renew_readiness(vpc.name)
@@ -284,35 +277,35 @@ class HostedService:
         # The keys of `self.subnets` are the VPCs where the service has an address now.
         vpcs_without_address = former_vpcs - self.subnets.keys()
         for vpc in sorted(vpcs_without_address):
-            self._leave(vpc)
+            self._stop_code_in(vpc)
 
         # Shared members, such as a pool, are open only while some VPC has the service. But an application
         # lasts as long as the worker, because some cannot start twice.
         if self.objects is not None and self.objects.has_shared_part:
             if self.subnets and ALL_VPCS not in self.cycles:
-                self._start_for_worker(partial(SharedMembers, self.objects, self._host._on_start_deadline))
+                self._start_for_worker(partial(SharedMembers, self.objects, self._host.on_start_deadline))
             elif not self.subnets and not self.objects.has_app:
-                self._leave(ALL_VPCS)
+                self._stop_code_in(ALL_VPCS)
 
         # The service starts in a VPC only after its worker-wide part is running.
         if self.is_running and self._has_vpc_cycles:
             for vpc in sorted(set(desired.vpcs.values())):
                 self._start_in(self._host.view.vpcs[vpc])
 
-    def leave_all_vpcs(self) -> None:
+    def stop_code_in_all_vpcs(self) -> None:
         """Stop the service in each VPC. The caller must unbind its listeners."""
         for vpc in sorted(self.servers.keys() - {ALL_VPCS}):
-            self._leave(vpc)
+            self._stop_code_in(vpc)
 
     async def wait_stopped(self) -> None:
         if self._stopping:
             await asyncio.wait(list(self._stopping.values()))
 
     async def stop(self) -> None:
-        """Stop what all VPCs have needed, after `leave_all_vpcs`."""
+        """Stop what all VPCs have needed, after `stop_code_in_all_vpcs`."""
         for subnet in list(self._held):
             self._hold_addresses(subnet, ())
-        self._leave(ALL_VPCS)
+        self._stop_code_in(ALL_VPCS)
         await self.wait_stopped()
 
     def _start_for_worker(self, make_program: Callable[[Leftovers], Program]) -> None:
@@ -320,15 +313,15 @@ class HostedService:
 
         `make_program` gets the object that cleans up the tasks and sockets which that part leaves behind.
         """
-        servers = OpenServers(self._host._binder(self, None))
+        servers = OpenServers(self._host.binder_for(self, None))
         servers.on_sent_to_node = self.on_sent_to_node
-        servers.handler_context = self._host._context  # the start adds its variables to a copy
+        servers.handler_context = self._host.tasks.context  # the start adds its variables to a copy
         self.servers[ALL_VPCS] = servers
         self.renew_readiness(ALL_VPCS)
 
-        assert self._host._context is not None  # the host's first `update` has set it
-        program = make_program(Leftovers(servers, self._host._sweeper))
-        self._add_cycle(ALL_VPCS, program, self._host._context)
+        assert self._host.tasks.context is not None  # the host's first `update` has set it
+        program = make_program(Leftovers(servers, self._host.sweeper))
+        self._add_cycle(ALL_VPCS, program, self._host.tasks.context)
 
     def _start_in(self, vpc: Vpc) -> None:
         """Start the service in a VPC, unless it was started there already. A life cycle keeps it running."""
@@ -336,7 +329,7 @@ class HostedService:
         if vpc.name in self.cycles:
             return
 
-        leftovers = Leftovers(servers, self._host._sweeper)  # cleans up tasks and sockets after a run
+        leftovers = Leftovers(servers, self._host.sweeper)  # cleans up tasks and sockets after a run
         program: Program
         if self.objects is not None:  # each VPC gets its own instance of the service
             program = ObjectInVpc(self.objects, vpc, leftovers)
@@ -345,7 +338,7 @@ class HostedService:
         self._add_cycle(vpc.name, program, self._context_of_vpcs())
 
     def _add_cycle(self, vpc: str, program: Program, context: Context) -> None:
-        on_change = partial(self._host._on_outcome, self, vpc)
+        on_change = partial(self._host.on_outcome, self, vpc)
         self.cycles[vpc] = LifeCycle(program, context, on_change, predecessor=self._stopping.get(vpc))
 
     def _context_of_vpcs(self) -> Context:
@@ -354,17 +347,18 @@ class HostedService:
         It has the immutable values that the worker-wide start has set, if there was one.
         """
         start_context = self.servers[ALL_VPCS].handler_context if ALL_VPCS in self.servers else None
-        base = self._host._context if start_context is None else start_context
+        base = self._host.tasks.context if start_context is None else start_context
         assert base is not None  # the host's first `update` has set it
 
         context = base.copy()
         context.run(current.set, None)  # new sockets must not belong to the worker-wide start
         return context
 
-    def _leave(self, vpc: str) -> None:
+    def _stop_code_in(self, vpc: str) -> None:
         """Begin to stop the service in the VPC named `vpc`, or its worker-wide part for `ALL_VPCS`.
 
-        Do nothing if it does not run there. Stopping goes on in a task, which `wait_stopped` waits for.
+        Do nothing if it does not run there. Stopping goes on in a task, which `wait_stopped` waits for. The
+        service's ports stay bound until the host ends them in its `BindingTable`.
         """
         servers = self.servers.pop(vpc, None)
         if servers is None:
@@ -432,18 +426,12 @@ class HostedService:
         if not (vips and self.is_foreign and may_lack_ports):
             return
 
-        # Hold all addresses or none. An error can be ignored: binding a port there fails too, and reports
-        # why.
-        registry = self._host._registry
-        with suppress(Exception), ExitStack() as undo:
-            for vip in vips:
-                registry._hold_vip(vip)
-                undo.callback(registry._drop_vip, vip)
-            # A failed `serve` loses its ports until its next attempt, which must not reset its counters.
-            undo.enter_context(registry._keeping_metrics(Labels(vips[0].tenant, self.service.name)))
-            self._held[subnet] = _HeldAddresses(vips, undo.pop_all())
+        # This also keeps the counters of a failed `serve`, which loses its ports until its next attempt.
+        ports = self._host.ports
+        with suppress(Exception):  # binding a port there fails too, and reports why
+            self._held[subnet] = _HeldAddresses(vips, ports.hold_addresses(vips, self.service.name))
 
         # During the start, clients wait for their port instead of being refused.
-        stack = registry.stack(vips[0].tenant.vpc_id)
+        stack = ports.vips.stack_of(vips[0].tenant.vpc_id)
         if isinstance(stack, AsyncStack):
-            defer_clients(stack, partial(self._host._is_starting_at, self.vpcs[subnet]))
+            defer_clients(stack, partial(self._host.is_starting_at, self.vpcs[subnet]))

@@ -48,8 +48,13 @@ _identity: Final = object.__hash__
 class Sweeper:
     """Finds out which resources are unused, for all services of a host."""
 
-    def __init__(self, services: Collection[object], run_soon: Callable[..., asyncio.Task[None]]) -> None:
-        self.collect_garbage: Callable[[], object] | None = None
+    def __init__(
+        self,
+        services: Collection[object],
+        run_soon: Callable[..., asyncio.Task[None]],
+        collect_garbage: Callable[[], object] | None = None,
+    ) -> None:
+        self.collect_garbage = collect_garbage
         """Frees the sockets that only reference cycles hold, in a process that collects rarely."""
         self.is_closed = False
         self.run_soon = run_soon

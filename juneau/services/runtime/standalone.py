@@ -11,7 +11,7 @@ from juneau.model import addressing
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import ServiceSpec, Vip
-from juneau.services.runtime.service_host import ServiceHost
+from juneau.services.runtime.service_manager import ServiceManager
 
 
 class NoMaps:
@@ -39,7 +39,7 @@ def subnet(name: str, vpc: str, vni: int, cidr: IPv4Network, claims: Sequence[In
 
 
 async def bind(
-    host: ServiceHost,
+    host: ServiceManager,
     view: ClusterView,
     *,
     may_raise: type[Exception] | tuple[type[Exception], ...] = (),
@@ -55,12 +55,12 @@ async def bind(
     on_placed()
 
     host.on_settled()  # an earlier call may wait for a VPC that has just been deleted
-    while host.is_starting:
+    while host.report.is_starting:
         await _next_outcome(host)
     return _errors(host, may_raise)
 
 
-async def errors_within(host: ServiceHost, seconds: float) -> str:
+async def errors_within(host: ServiceManager, seconds: float) -> str:
     """Return the errors of the services as soon as one fails, or "" after `seconds`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -69,13 +69,13 @@ async def errors_within(host: ServiceHost, seconds: float) -> str:
     return _errors(host)
 
 
-def _errors(host: ServiceHost, may_raise: type[Exception] | tuple[type[Exception], ...] = ()) -> str:
-    allowed = {"", *host._errors_of(may_raise)}
-    rows = [row for row in host.status() if row.error not in allowed]
+def _errors(host: ServiceManager, may_raise: type[Exception] | tuple[type[Exception], ...] = ()) -> str:
+    allowed = {"", *host.report.errors_of(may_raise)}
+    rows = [row for row in host.report.status() if row.error not in allowed]
     return "; ".join(dict.fromkeys(f"{row.service} in {row.subnet}: {row.error}" for row in rows))
 
 
-async def _next_outcome(host: ServiceHost) -> None:
+async def _next_outcome(host: ServiceManager) -> None:
     changed = asyncio.Event()
     wake_others = host.on_settled
 

@@ -4,8 +4,8 @@
         blue, green = net.pod("blue"), net.pod("green")  # both 10.80.0.10
         net.run(ask(), on=blue, timeout=60)  # connects to ("greet", 7000)
 
-Services run with the node's own `ServiceHost` and `Registry`. Only the packet plane is replaced: the wire of
-the simulated network joins each Pod to its node's stack for its VPC. See docs/services/test.md. To read
+Services run with the node's own `ServiceManager` and `Registry`. Only the packet plane is replaced: the wire
+of the simulated network joins each Pod to its node's stack for its VPC. See docs/services/test.md. To read
 the code, start with `network`, and then read `node`.
 """
 

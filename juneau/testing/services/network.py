@@ -472,7 +472,7 @@ class ServiceNetwork(Network):
         node = self.nodes[self._pods[pod].node]
         if not node._is_running:
             return dict.fromkeys(sorted(self._services_known), f"node {node.name} is down")
-        return node._services.not_ready(self._pods[pod].subnet)
+        return node._services.report.not_ready(self._pods[pod].subnet)
 
     def _check_fault(self, fault: Fault) -> None:
         super()._check_fault(fault)
@@ -515,7 +515,7 @@ class ServiceNetwork(Network):
                 continue
             resolver = self._names_of[subnet.name]
             addresses = {}
-            for service, hosted in node._services._services.items():
+            for service, hosted in node._services.services.items():
                 ip = members.address_of(hosted.service, subnet) if subnet.name in hosted.vpcs else None
                 addresses[service] = () if ip is None else (int(ip),)
                 for name in (service, f"{service}.{addressing.SERVICES_LABEL}.{self.view.domain}"):

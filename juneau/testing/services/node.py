@@ -21,12 +21,12 @@ from juneau.services import (
     Metrics,
     Readiness,
     Registry,
-    ServiceHost,
     StreamHandler,
     VirtualService,
     readiness,
 )
 from juneau.services.runtime import standalone
+from juneau.services.runtime.service_manager import ServiceManager
 from juneau.testing.handler_checks import watch
 from juneau.testing.network import Host
 from juneau.testing.network.hosts.host import REAP_ROUNDS
@@ -105,9 +105,9 @@ class Node(Host):
         if not self._is_running:
             raise Misuse(f"begin_drain: node {self.name} is down")
         if self.network.loop.is_running():
-            self.boot.run(self._services._begin_drain)
+            self.boot.run(self._services.begin_drain)
         else:
-            self.boot.run(self.network.loop.call_soon, self._services._begin_drain)
+            self.boot.run(self.network.loop.call_soon, self._services.begin_drain)
 
     def _check_restart(self, what: str) -> None:
         for source in self._sources:
@@ -115,13 +115,13 @@ class Node(Host):
 
     def _host_services(self, services: Sequence[VirtualService]) -> None:
         """Create the parts of the node that a crash loses: the registry of the addresses and ports at which
-        services listen, and the `ServiceHost` that runs `services`. Drop the node's old stacks.
+        services listen, and the `ServiceManager` that runs `services`. Drop the node's old stacks.
 
         Call it inside the same `new_worker()` block in which `services` were constructed.
         """
         self._stacks = {}
         self._registry = _Registry(standalone.NoMaps(), self._stack, metrics=self.metrics)
-        self._services = ServiceHost(
+        self._services = ServiceManager(
             self._registry,
             services,
             self._view,

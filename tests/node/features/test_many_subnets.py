@@ -29,7 +29,7 @@ from juneau.packetplane import (
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.plane import PacketPlane
 from juneau.services import BindError
-from juneau.services.runtime.service_host import desired_bindings
+from juneau.services.runtime.desired_bindings import desired_bindings
 from juneau.testing import packets
 from tests import plane_objects as objects
 from tests.node.node_fakes import (

@@ -9,7 +9,8 @@ from juneau.model.ids import Protocol, ServiceId
 from juneau.node.workers.daemon.service_process_handle import ProcessHandle
 from juneau.node.workers.daemon.service_starts import ServedPort, ServiceStarts
 from juneau.node.workers.services.service_runner import ServiceRunner
-from juneau.services import Registry, ServiceHost, VirtualService
+from juneau.services import Registry, VirtualService
+from juneau.services.runtime.service_manager import ServiceManager
 from tests.services.service_fakes import FakeMaps, FakeStack, subnet, view
 
 
@@ -26,7 +27,7 @@ class Shop(VirtualService):
 async def test_the_daemon_knows_a_failure_until_the_service_runs(service_id):
     shop = Shop()
     shop.service_id = service_id
-    host = ServiceHost(Registry(FakeMaps(), lambda vpc_id: FakeStack()), [shop])
+    host = ServiceManager(Registry(FakeMaps(), lambda vpc_id: FakeStack()), [shop])
     cluster = view(subnet("a-net", "a", 100))
     served_before = [ServedPort(service_id, 1, Protocol.TCP, 80)]
 

@@ -300,7 +300,7 @@ class BuiltInProcess(ServiceRunner):
 
     async def _question(self, query: dict[str, str]) -> AsyncIterator[str]:
         try:
-            result = "", await self.host.ask(**query)
+            result = "", await self.host.report.ask(**query)
         except QuestionError as error:
             result = str(error), None
         async for piece in paced(_in_pieces(result)):

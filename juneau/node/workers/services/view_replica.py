@@ -15,11 +15,11 @@ from juneau.node import change_impact
 from juneau.node.change_impact import SUBNETS_AT_ONCE
 from juneau.node.stacks import Stacks
 from juneau.node.workers.messages import Change
-from juneau.services.runtime.service_host import ServiceHost
+from juneau.services.runtime.service_manager import ServiceManager
 
 
 class ViewReplica:
-    def __init__(self, host: ServiceHost, stacks: Stacks, followed: Callable[[int], None]) -> None:
+    def __init__(self, host: ServiceManager, stacks: Stacks, followed: Callable[[int], None]) -> None:
         """Prepare a copy of the node daemon's model of the cluster, for the services in `host`.
 
         `followed` is called whenever no work is left, with the total number of changes that the current
