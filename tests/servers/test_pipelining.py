@@ -9,7 +9,8 @@ import pytest
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from juneau.services import VpcService, http_pipelining, load_service
+from juneau.services import VpcService, load_service
+from juneau.services.hosting.uvicorn_internals import connections, pipelining
 from juneau.testing.services import ServiceNetwork
 
 
@@ -73,14 +74,14 @@ def responses_to(requests, server):
 @pytest.mark.parametrize("server", ["httptools", "h11", "wsgi", "own uvicorn", "own factory"])
 def test_a_server_reads_and_parses_no_faster_than_it_responds(server, monkeypatch):
     protocols = []
-    limit_backlog = http_pipelining.limit_backlog
+    attach_caller = connections.attach_caller
 
-    def record(protocol):
+    def record(protocol, **state):
         protocols.append(protocol)
-        assert (type(protocol).__module__ == http_pipelining.__name__) == (server != "own factory")
-        limit_backlog(protocol)
+        assert type(protocol).__module__ == pipelining.__name__
+        return attach_caller(protocol, **state)
 
-    monkeypatch.setattr(http_pipelining, "limit_backlog", record)
+    monkeypatch.setattr(connections, "attach_caller", record)
 
     async def client():
         reader, writer = await asyncio.open_connection("shop", 8000)

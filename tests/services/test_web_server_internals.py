@@ -1,4 +1,4 @@
-"""The installed uvicorn and aiohttp have the private parts that `hosting.web_servers` uses."""
+"""The installed uvicorn and aiohttp have the private parts that `juneau.services.hosting` uses."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -8,9 +8,11 @@ import uvicorn
 from aiohttp import web
 
 from juneau.services.hosting import web_servers
+from juneau.services.hosting.uvicorn_internals import connections
+from juneau.services.hosting.uvicorn_internals.server import ignore_signals
 from tests.waiting import until
 
-ADAPT = f"adapt juneau/services/hosting/web_servers.py to uvicorn {uvicorn.__version__}"
+ADAPT = f"adapt juneau/services/hosting/uvicorn_internals to uvicorn {uvicorn.__version__}"
 
 
 class App:
@@ -31,13 +33,13 @@ async def served(app, http):
 
     def record(factory, **options):
         factories.append(factory)
-        return create_server(web_servers.with_pod_state(factory), **options)
+        return create_server(connections.with_pod_state(factory), **options)
 
     server = uvicorn.Server(
         uvicorn.Config(app, port=0, http=http, ws="none", lifespan="off", log_config=None)
     )
     assert hasattr(server, "capture_signals"), ADAPT
-    web_servers.ignore_signals(server)
+    ignore_signals(server)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(loop, "create_server", record)
         serving = asyncio.create_task(server.serve())
@@ -55,17 +57,19 @@ async def served(app, http):
 @pytest.mark.parametrize("http", ["h11", "httptools"])
 async def test_uvicorn_shows_its_application_its_state_and_a_client_that_has_left(http):
     async with served(app := App(), http) as (factory, client):
-        assert web_servers.app_of(factory) is app, ADAPT
+        assert connections.app_of(factory) is app, ADAPT
         scope, receive = await app.calls.get()
         assert "pod" in scope["state"], ADAPT
-        assert not web_servers.has_client_left(receive)
+        assert not connections.has_client_left(receive)
         assert hasattr(receive.__self__, "disconnected"), ADAPT
         client.close()
-        await until(lambda: web_servers.has_client_left(receive))
+        await until(lambda: connections.has_client_left(receive))
 
 
 async def test_aiohttp_shows_its_application():
     runner = web.AppRunner(app := web.Application())
     await runner.setup()
-    assert web_servers.app_of(runner.server) is app, "adapt juneau/services/hosting/web_servers.py to aiohttp"
+    assert web_servers.aiohttp_app_of(runner.server) is app, (
+        "adapt juneau/services/hosting/web_servers.py to aiohttp"
+    )
     await runner.cleanup()

@@ -16,13 +16,12 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     worker_app, sites, wsgi_pool   the application of a `VpcService`, which runs once for all VPCs
     vpc_in_log        names the VPC in a service's log lines
     blocking_main     runs `def main(): asyncio.run(…)` as a task
-    lingering_close   lets a response arrive that comes before the end of an upload
     interfaces        tells ASGI, WSGI and aiohttp applications from handlers
     wsgi, wsgi_output   run WSGI applications
-    header_limit      limits the header of a request to an ASGI application
     vpc_threads, anyio_threads   share the worker's threads out among VPCs
     lifespans         when the hooks of an application run that VPCs may share
-    server_shutdown, web_servers   adapt uvicorn, hypercorn and aiohttp
+    uvicorn_internals   adapts uvicorn; its docstring is the checklist for a new version
+    server_shutdown, pending_shutdowns, web_servers   stop web servers, and adapt hypercorn and aiohttp
     native_servers, endless_imports   refuse what cannot run
     task_exits        keeps `sys.exit` of one task from ending the process
     own_tasks         which tasks the code of a service sees
@@ -46,7 +45,7 @@ What is patched, and when:
   `signal.signal`, and the entry points of uvicorn and of the servers that we refuse (`blocking_main`,
   `apps`).
 - When a server opens, for good: a filter on the loggers of web servers (`vpc_in_log`).
-- For one object: uvicorn's server and its protocols (`web_servers`).
+- For one object: uvicorn's server and its protocols (`uvicorn_internals`).
 
 The patches of sockets and libraries act only in code that belongs to a service, which a context variable
 marks. See docs/decisions/0018-servers-open-virtual-addresses.md.

@@ -7,9 +7,9 @@ import dis
 import importlib
 import importlib.util
 import inspect
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
-from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,20 +21,18 @@ from juneau.services.framework import (
     CannotRun,
     FunctionService,
     VirtualService,
+    VpcService,
 )
-from juneau.services.hosting import blocking_main, header_limit, web_servers
+from juneau.services.hosting import blocking_main, web_servers
 from juneau.services.hosting.interfaces import HINT, Interface, as_application, takes_any_number
 from juneau.services.hosting.interfaces import interface_of as interface_of
 from juneau.services.hosting.interfaces import required_arguments as required_arguments
-from juneau.services.hosting.server_shutdown import serve_uvicorn
-from juneau.services.hosting.wsgi import UVICORN_OPTIONS, Wsgi
-from juneau.services.hosting.wsgi_protocol import protocol_class
+from juneau.services.hosting.uvicorn_internals import header_limit, wsgi_protocol
+from juneau.services.hosting.uvicorn_internals import server as uvicorn_server
+from juneau.services.hosting.wsgi import Wsgi
 from juneau.services.limits import GRACE_S
 
 if TYPE_CHECKING:
-    import socket
-
-    import uvicorn
     from aiohttp import web
 
 GRPC: Final = f"grpcio has its sockets in C, where a service cannot listen (use grpclib, or {USE_DAEMONSET})"
@@ -138,6 +136,20 @@ def warning_of(service: VirtualService) -> str:
     return ""
 
 
+def will_use_uvicorn(services: Iterable[VirtualService]) -> bool:
+    """Return whether one of the services is an ASGI or WSGI application, or their package has imported
+    uvicorn. What a factory makes is not known before it is called.
+    """
+    apps: list[object] = []
+    for service in services:
+        if isinstance(service, AppService):
+            apps.append(service._handle)
+        elif isinstance(service, VpcService):
+            apps.append(service._juneau_app)
+    has_app = any(interface_of(app) in (Interface.ASGI, Interface.WSGI) for app in apps)
+    return has_app or "uvicorn" in sys.modules
+
+
 def probe(function: Callable[[], object]) -> object:
     """Call a function that may be a factory of a web application, and return its result.
 
@@ -162,17 +174,11 @@ async def serve_app(app: Any, port: int | None) -> None:
     assert interface is not None
     if interface is Interface.AIOHTTP:
         await _serve_aiohttp(app, port or interface.port)
-        return
-    import uvicorn
-
-    config = partial(
-        uvicorn.Config, host="0.0.0.0", port=port or interface.port, interface="asgi3", log_config=None
-    )
-    if interface is Interface.ASGI:
-        await serve_uvicorn(uvicorn.Server(config(app, **header_limit.uvicorn_options())))
-        return
-    with closing(Wsgi(app)) as wsgi:
-        await serve_uvicorn(uvicorn.Server(config(wsgi, http=protocol_class(), **UVICORN_OPTIONS)))
+    elif interface is Interface.ASGI:
+        await uvicorn_server.serve_app(app, port or interface.port, **header_limit.uvicorn_options())
+    else:
+        with closing(Wsgi(app)) as wsgi:
+            await uvicorn_server.serve_app(wsgi, port or interface.port, **wsgi_protocol.uvicorn_options())
 
 
 async def _serve_aiohttp(app: web.Application, port: int) -> None:
@@ -187,13 +193,13 @@ async def _serve_aiohttp(app: web.Application, port: int) -> None:
         await runner.cleanup()
 
 
-def _run_uvicorn(real: object, server: uvicorn.Server, sockets: list[socket.socket] | None = None) -> None:
-    blocking_main.own_loop().run_until_complete(serve_uvicorn(server, sockets))
+def _run_uvicorn(real: object, server: Any, sockets: Any = None) -> None:
+    blocking_main.own_loop().run_until_complete(uvicorn_server.serve_uvicorn(server, sockets))
 
 
 _REPLACED: dict[str, Callable[..., object]] = {
-    "uvicorn.server:Server.run": _run_uvicorn,
-    "uvicorn.config:Config.bind_socket": blocking_main.refuse(
+    uvicorn_server.RUN: _run_uvicorn,
+    uvicorn_server.BEFORE_FURTHER_PROCESSES: blocking_main.refuse(
         "uvicorn would start further processes", f"omit `reload` and `workers`, or {USE_DAEMONSET}"
     ),
     "hypercorn.run:run": blocking_main.refuse(

@@ -35,8 +35,10 @@ from juneau.services.hosting.pod_connections import reserve_for_its_vpc
 from juneau.services.hosting.routing import Router, Upstreams
 from juneau.services.hosting.server_shutdown import Shutdowns
 from juneau.services.hosting.udp_ports import ServerPort, UpstreamPort
+from juneau.services.hosting.uvicorn_internals import connections as uvicorn_connections
+from juneau.services.hosting.uvicorn_internals.check import log_missing_protections
 from juneau.services.hosting.vpc_threads import MAX_FOR_EXECUTOR, Threads
-from juneau.services.hosting.web_servers import reset_failed_django_setup, with_pod_state
+from juneau.services.hosting.web_servers import reset_failed_django_setup
 from juneau.sockets.scope import (
     ANY,
     Address,
@@ -174,7 +176,10 @@ class OpenServers(Scope):
     def on_server(self, factory: ProtocolFactory) -> ProtocolFactory:
         self.binder.serves(factory)
         vpc_in_log.add_to_web_servers()
-        return with_pod_state(factory)
+        if not uvicorn_connections.is_of_uvicorn(factory):
+            return factory
+        log_missing_protections()  # at its start, the worker may not have known that it needs uvicorn
+        return uvicorn_connections.with_pod_state(factory)
 
     def extra_info(self, route: Route) -> Mapping[str, object]:
         assert self.router is not None

@@ -1,34 +1,20 @@
-"""The private parts of uvicorn, aiohttp and Django that juneau reads. `server_shutdown` replaces further
-ones.
+"""Small uses of the private parts of aiohttp and Django.
 
-tests/services/test_web_server_internals.py checks each against the installed versions.
+`server_shutdown` and `sites` use further private parts of aiohttp. All that concerns uvicorn is in
+`uvicorn_internals`.
 """
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 import sys
-from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import nullcontext
-from contextvars import Context, copy_context
-from functools import cache, partial
-from typing import TYPE_CHECKING, cast
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
 
 from juneau.netstack.aio.server import ProtocolFactory
-from juneau.services import http_pipelining
 
 if TYPE_CHECKING:
-    import uvicorn
     from aiohttp import web
-    from uvicorn.protocols.http.h11_impl import H11Protocol
-
-
-def ignore_signals(server: uvicorn.Server) -> None:
-    """Keep a uvicorn server from handling SIGINT and SIGTERM, because the node decides when a service
-    stops.
-    """
-    server.capture_signals = nullcontext  # type: ignore[method-assign,assignment]
 
 
 def reset_failed_django_setup() -> None:
@@ -43,46 +29,8 @@ def reset_failed_django_setup() -> None:
     registry._lock.release()
 
 
-def has_client_left(receive: object) -> bool:
-    """Return whether the client of a request has disconnected, so that uvicorn would discard data for it.
-
-    `receive` is the callable that uvicorn has passed to the ASGI application.
-    """
-    cycle = getattr(receive, "__self__", None)
-    if cycle is None:
-        return False
-    return bool(cycle.disconnected or cycle.transport.is_closing())  # the flag misses pipelined requests
-
-
-def has_responded(send: object) -> bool:
-    """Return whether the application has given its whole response to uvicorn's `send`."""
-    cycle = getattr(send, "__self__", None)
-    return cycle is not None and bool(cycle.response_complete)
-
-
-def is_idle_in_uvicorn(connection: object) -> bool:
-    """Return whether an HTTP connection has no open request. A WebSocket is never idle."""
-    if not hasattr(connection, "cycle"):
-        return False
-    return connection.cycle is None or bool(connection.cycle.response_complete)
-
-
-def tasks_in_uvicorn(server: object) -> Collection[asyncio.Task[None]]:
-    """Return the tasks of the requests of a `uvicorn.Server`, and none for any other object."""
-    state = getattr(server, "server_state", None)
-    return () if state is None else state.tasks
-
-
 def is_idle_in_aiohttp(connection: web.RequestHandler) -> bool:
     return connection._waiter is not None and not connection._waiter.done()
-
-
-def _is_of_uvicorn(factory: ProtocolFactory) -> bool:
-    return getattr(factory, "__module__", "") == "uvicorn.server" and inspect.isfunction(factory)
-
-
-def _config_of(factory: ProtocolFactory) -> uvicorn.Config | None:
-    return inspect.getclosurevars(factory).nonlocals.get("config")
 
 
 def unwrapped(app: object) -> object:
@@ -94,92 +42,9 @@ def unwrapped(app: object) -> object:
     return app
 
 
-def app_of(factory: ProtocolFactory) -> object:
-    """Return the application object of the uvicorn or aiohttp server that has this protocol factory. Return
-    None if the application is unknown, if uvicorn creates it itself (`factory=True`), or if it is a function,
-    which has no state.
-    """
-    app: object
-    if _is_of_uvicorn(factory):
-        config = _config_of(factory)
-        if config is None or config.factory:
-            return None
-        app = unwrapped(config.app)
-    else:
-        app = getattr(getattr(factory, "request_handler", None), "__self__", None)
-    return None if inspect.isroutine(app) else app
-
-
-def with_pod_state(factory: ProtocolFactory) -> ProtocolFactory:
-    """Return a protocol factory that gives ASGI applications on uvicorn the calling Pod in
-    `scope["state"]["pod"]`.
-
-    They need this because they see no transport. The factory of any other server is returned unchanged.
-    """
-    if not _is_of_uvicorn(factory):
-        return factory
-
-    http_pipelining.prepare(_config_of(factory))
-    # The other protocols have the same attributes.
-    return lambda: attach_caller(cast("H11Protocol", factory()))
-
-
-def attach_caller(protocol: H11Protocol, **further_state: object) -> H11Protocol:
-    """Let the requests of a new connection of uvicorn have their caller, and run in its VPC's scope. Limit
-    how many of them wait in memory.
-    """
-    http_pipelining.limit_backlog(protocol)
-    if hasattr(protocol, "app_state"):  # old versions have no lifespan state
-        protocol.app_state = _ConnectionState(protocol, further_state)
-
-    config = getattr(protocol, "config", None)  # a program may bring its own protocol
-    loses_context = _always_empties_context() or getattr(config, "reset_contextvars", False)
-    if loses_context and hasattr(protocol, "app"):
-        protocol.app = partial(_call_in_context, copy_context(), protocol.app)
-    return protocol
-
-
-@cache
-def _always_empties_context() -> bool:
-    """Return whether this version of uvicorn starts each request without context variables."""
-    import uvicorn
-
-    major, minor = map(int, uvicorn.__version__.split(".")[:2])
-    return (0, 39) <= (major, minor) < (0, 45)
-
-
-async def _call_in_context(context: Context, app: Callable[..., Awaitable[object]], *args: object) -> object:
-    for variable, value in context.items():
-        variable.set(value)
-    return await app(*args)
-
-
-class _ConnectionState(dict[str, object]):
-    """The lifespan state for one connection. uvicorn calls `copy` for each request and WebSocket, and that
-    copy also has the calling Pod under "pod", and its VPC's name and key under "vpc" and "storage_key".
-    """
-
-    def __init__(self, protocol: H11Protocol, further_state: dict[str, object]) -> None:
-        super().__init__(protocol.app_state)
-        self._protocol = protocol
-        self._lifespan = protocol.app_state
-        self._further_state = further_state
-
-    def copy(self) -> dict[str, object]:
-        info = self._protocol.transport.get_extra_info
-        return {
-            "pod": info("pod"),
-            "vpc": info("vpc"),
-            "storage_key": info("storage_key"),
-            **self._lifespan,
-            **self._further_state,
-        }
-
-
-def has_raised(lifespan: object) -> bool:
-    """Return whether the application has raised in a lifespan of uvicorn."""
-    attributes = vars(lifespan)
-    return bool(attributes.get("error_occurred") or attributes.get("error_occured"))  # so spelt up to 0.40
+def aiohttp_app_of(factory: ProtocolFactory) -> object:
+    """Return the application of the aiohttp server that is this protocol factory, or None."""
+    return getattr(getattr(factory, "request_handler", None), "__self__", None)
 
 
 def copy_aiohttp_server(

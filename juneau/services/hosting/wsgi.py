@@ -29,17 +29,17 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 from urllib.parse import unquote_to_bytes
 from wsgiref.types import WSGIApplication
 
 from juneau.services.framework import CannotRun
+from juneau.services.hosting.uvicorn_internals.connections import has_client_left
 from juneau.services.hosting.vpc_threads import Threads
-from juneau.services.hosting.web_servers import has_client_left
 from juneau.services.hosting.wsgi_output import ClientLeft, Message, Output, Send
 from juneau.services.hosting.wsgi_pool import WsgiPool
 
@@ -52,7 +52,6 @@ _T = TypeVar("_T")
 _Receive: TypeAlias = Callable[[], Awaitable[Message]]
 _ExcInfo: TypeAlias = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
 
-UVICORN_OPTIONS: Final[Mapping[str, Any]] = {"ws": "none", "lifespan": "off", "proxy_headers": False}
 HEADER_MAP: Final = "JUNEAU_WSGI_HEADER_MAP"
 """The name of the environment variable that decides on request headers with `_` in their name, as gunicorn's
 `--header-map` does: "drop" (the default) removes them, and "dangerous" passes them on.

@@ -24,9 +24,9 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.deferred_clients import defer_clients
 from juneau.services import members, readiness
 from juneau.services.framework import FIRST_FOREIGN_ID, Listener, VirtualService, VpcService
-from juneau.services.hosting import web_servers
 from juneau.services.hosting.open_servers import Binder, OpenServers, Port
 from juneau.services.hosting.routing import Router, Upstreams, parse
+from juneau.services.hosting.uvicorn_internals import connections as uvicorn_connections
 from juneau.services.runtime.background_tasks import BackgroundTasks
 from juneau.services.runtime.desired_bindings import DesiredBindings
 from juneau.services.runtime.leftovers import Leftovers, Sweeper
@@ -178,7 +178,7 @@ class HostedService:
 
         for servers in self.servers.values():
             for server in servers.shutdowns.pending:
-                yield from web_servers.tasks_in_uvicorn(server)
+                yield from uvicorn_connections.request_tasks_of(server)
 
     # Listeners and scopes
 

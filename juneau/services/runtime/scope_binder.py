@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Protocol as Interface
 
@@ -12,6 +13,7 @@ from juneau.netstack.aio.server import ProtocolFactory
 from juneau.services.draining import DrainEvent
 from juneau.services.framework import SHARED_APP, Listener
 from juneau.services.hosting import web_servers
+from juneau.services.hosting.uvicorn_internals import connections as uvicorn_connections
 from juneau.services.runtime.binding_table import BindingTable, log
 from juneau.services.runtime.desired_bindings import ListenerId
 from juneau.services.runtime.hosted_service import ALL_VPCS, HostedService
@@ -108,8 +110,11 @@ class ScopeBinder:
         hosted = self._hosted
         if hosted.shares_app or self._vpc == ALL_VPCS:  # already warned, or meant for all VPCs
             return
-        app = web_servers.app_of(factory)
-        if app is None:
+        if uvicorn_connections.is_of_uvicorn(factory):
+            app = uvicorn_connections.app_of(factory)
+        else:
+            app = web_servers.aiohttp_app_of(factory)
+        if app is None or inspect.isroutine(app):  # a function has no state
             return
 
         hosted.apps[self._vpc] = app

@@ -2,8 +2,6 @@
 
 httptools keeps a header of any size, so one tenant could fill the worker's memory. h11 has a limit, but
 uvicorn answers 400 above it. With these classes, both answer 431 (RFC 6585, 5).
-
-They use private parts of uvicorn. tests/servers/test_server_options.py fails if those change.
 """
 
 from __future__ import annotations
@@ -11,8 +9,29 @@ from __future__ import annotations
 import asyncio
 import sys
 from functools import cache
-from importlib.util import find_spec
 from typing import Any, Final
+
+from juneau.services.hosting.uvicorn_internals.protections import (
+    H11_PROTOCOL,
+    H11_REQUEST,
+    HTTPTOOLS_PROTOCOL,
+    HTTPTOOLS_REQUEST,
+    Protection,
+    has_httptools,
+)
+
+_FOR_REFUSAL: Final = "send_400_response() cycle logger loop timeout_keep_alive_task transport"
+WITH_H11: Final = Protection(
+    "the status 431 for a request's header that is too large, with h11",
+    {H11_PROTOCOL: _FOR_REFUSAL, H11_REQUEST: "response_complete"},
+)
+WITH_HTTPTOOLS: Final = Protection(
+    "the limit on the size of a request's header, with httptools",
+    {
+        HTTPTOOLS_PROTOCOL: f"{_FOR_REFUSAL} on_body() on_headers_complete() headers url",
+        HTTPTOOLS_REQUEST: "response_complete",
+    },
+)
 
 DEFAULT_BYTES: Final = 256 * 1024
 _BYTES_PER_FIELD: Final = 256
@@ -29,9 +48,10 @@ class _TooLarge(Exception):
 
 def uvicorn_options(parser: str = "auto", max_bytes: int = DEFAULT_BYTES) -> dict[str, Any]:
     """Return the arguments of `uvicorn.Config` that select this parser, with a limit."""
-    if parser == "h11" or (parser == "auto" and find_spec("httptools") is None):
-        return {"http": _h11_class(), "h11_max_incomplete_event_size": max_bytes}
-    return {"http": _httptools_class(max_bytes)}
+    if parser == "h11" or (parser == "auto" and not has_httptools()):
+        http = _h11_class() if WITH_H11.is_possible else "h11"
+        return {"http": http, "h11_max_incomplete_event_size": max_bytes}
+    return {"http": _httptools_class(max_bytes) if WITH_HTTPTOOLS.is_possible else "httptools"}
 
 
 def _refuse(protocol: Any) -> None:

@@ -2,14 +2,34 @@
 
 A full close would reset a client that still uploads, before it reads a response such as 401 (RFC 9112, 9.6).
 So only the sending side is closed at first, and the rest of the upload is discarded.
-
-It uses private parts of uvicorn. tests/servers/test_draining.py fails if they change.
 """
 
 from __future__ import annotations
 
 import asyncio
 from typing import Any, Final
+
+from juneau.services.hosting.uvicorn_internals.protections import (
+    H11_PROTOCOL,
+    H11_REQUEST,
+    HTTPTOOLS_PROTOCOL,
+    HTTPTOOLS_REQUEST,
+    Protection,
+)
+
+_OF_PROTOCOL: Final = (
+    "_unset_keepalive_if_required() cycle loop timeout_keep_alive timeout_keep_alive_task transport"
+)
+_OF_REQUEST: Final = "more_body response_complete transport"
+LINGERING: Final = Protection(
+    "that an early response reaches a client that still uploads",
+    {
+        H11_PROTOCOL: _OF_PROTOCOL,
+        H11_REQUEST: _OF_REQUEST,
+        HTTPTOOLS_PROTOCOL: _OF_PROTOCOL,
+        HTTPTOOLS_REQUEST: _OF_REQUEST,
+    },
+)
 
 _MAX_LINGER_S: Final = 30.0
 """After this time, further data no longer keeps the connection open. As nginx's `lingering_time`."""

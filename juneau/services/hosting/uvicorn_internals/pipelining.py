@@ -6,15 +6,48 @@ worker that all VPCs share.
 
 With this module, waiting requests stay unparsed, and reading stays paused while they exceed `_BACKLOG_BYTES`.
 TCP then holds the client back, so no request is refused.
-
-It uses private parts of uvicorn and h11. tests/servers/test_pipelining.py fails if those change.
 """
 
 from __future__ import annotations
 
 import asyncio
-from functools import cache
+from collections.abc import Callable
+from functools import cache, partial
+from pkgutil import resolve_name
 from typing import Any, Final
+
+from juneau.services.hosting.uvicorn_internals.protections import (
+    CONFIG,
+    H11_PROTOCOL,
+    H11_REQUEST,
+    HTTPTOOLS_PROTOCOL,
+    HTTPTOOLS_REQUEST,
+    Protection,
+    has_httptools,
+    report_missing,
+)
+
+_WHAT: Final = "the limit on the memory that a client's pipelined requests take"
+_FLOW_CONTROL: Final = "uvicorn.protocols.http.flow_control:FlowControl"
+WITH_H11: Final = Protection(
+    f"{_WHAT}, with h11",
+    {
+        CONFIG: "http_protocol_class",
+        H11_PROTOCOL: "handle_events() on_response_complete() conn cycle flow",
+        H11_REQUEST: "more_body",
+        _FLOW_CONTROL: "resume_reading() read_paused",
+        "h11:Connection": "_receive_buffer",
+    },
+)
+WITH_HTTPTOOLS: Final = Protection(
+    f"{_WHAT}, with httptools",
+    {
+        CONFIG: "http_protocol_class",
+        HTTPTOOLS_PROTOCOL: "on_response_complete() connections cycle flow pipeline transport",
+        HTTPTOOLS_REQUEST: "more_body scope",
+        _FLOW_CONTROL: "pause_reading() resume_reading()",
+    },
+)
 
 _BACKLOG_BYTES: Final = 64 * 1024
 """Up to this backlog, reading goes on, so that a server notices when its client closes."""
@@ -24,30 +57,40 @@ _END_OF_HEADER: Final = b"\r\n\r\n"
 _MAX_LENGTH_DIGITS: Final = 20  # of 2**64
 
 
-def prepare(config: Any) -> None:
-    """Let a loaded `uvicorn.Config` make connections that have flow control from the start."""
-    original = getattr(config, "http_protocol_class", None)
-    if isinstance(original, type):
-        config.http_protocol_class = _limited_class(original)
+def add_flow_control(config: Any) -> None:
+    """Let a loaded `uvicorn.Config` make connections that have flow control. A second call does nothing."""
+    if not (WITH_H11.is_possible or WITH_HTTPTOOLS.is_possible):
+        return
+    create = config.http_protocol_class
+    if isinstance(create, type):
+        config.http_protocol_class = _limited_class(create)
+    elif getattr(create, "func", None) is not _create_limited:
+        config.http_protocol_class = partial(_create_limited, create)
 
 
-def limit_backlog(protocol: asyncio.Protocol) -> None:
-    """Give flow control to a new connection of uvicorn that lacks it, as one from a program's own factory."""
+def _create_limited(create: Callable[..., asyncio.Protocol], *args: Any, **kwargs: Any) -> asyncio.Protocol:
+    """Call a program's own factory of protocols. Only its result shows which class needs the flow control."""
+    protocol = create(*args, **kwargs)
     original: type = type(protocol)
     limited = _limited_class(original)
     if limited is not original:
-        protocol.__class__ = limited  # this slows down each access to an attribute, which `prepare` avoids
+        protocol.__class__ = limited  # this slows down each access to an attribute
+    return protocol
 
 
 @cache
 def _limited_class(original: type) -> type:
-    modules = {each.__module__ for each in original.__mro__}
-    if __name__ in modules:  # it is limited already
+    if any(each.__module__ == __name__ for each in original.__mro__):  # it is limited already
         return original
-    if "uvicorn.protocols.http.httptools_impl" in modules:
+    may_be_httptools = has_httptools() and WITH_HTTPTOOLS.is_possible
+    if may_be_httptools and issubclass(original, resolve_name(HTTPTOOLS_PROTOCOL)):
         return _httptools_class(original)
-    if "uvicorn.protocols.http.h11_impl" in modules:
+    if WITH_H11.is_possible and issubclass(original, resolve_name(H11_PROTOCOL)):
         return _h11_class(original)
+
+    if original.__module__.startswith("uvicorn."):  # a program's own protocol is the program's matter
+        cause = f"a server uses {original.__name__}, which juneau cannot patch"
+        report_missing(_WHAT, cause, "choose another parser with uvicorn's option `http`")
     return original
 
 

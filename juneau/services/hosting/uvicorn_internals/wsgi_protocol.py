@@ -2,8 +2,6 @@
 
 It parses with h11: httptools refuses unknown methods, drops the body of a request with `Upgrade`, and sends
 chunks to clients of HTTP/1.0.
-
-It uses private parts of uvicorn and h11. tests/servers/test_wsgi.py fails if they change.
 """
 
 from __future__ import annotations
@@ -13,10 +11,29 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from juneau.services.hosting import lingering_close
+from juneau.services.hosting.uvicorn_internals import lingering_close
+from juneau.services.hosting.uvicorn_internals.protections import H11_PROTOCOL, H11_REQUEST, Protection
+
+AS_GUNICORN: Final = Protection(
+    "that WSGI applications get the requests that gunicorn accepts",
+    {
+        H11_PROTOCOL: "handle_events() on_response_complete() conn cycle headers transport",
+        H11_REQUEST: "more_body response_complete waiting_for_100_continue",
+        "h11:Connection": "_receive_buffer",
+        "h11._receivebuffer:ReceiveBuffer": (
+            "is_next_line_obviously_invalid_request_line() maybe_extract_lines() _data"
+        ),
+    },
+)
 
 _NO_HOST: Final = b"missing.invalid"
 """The value that stands in for a missing Host header while h11 parses the request."""
+
+
+def uvicorn_options() -> dict[str, Any]:
+    """Return the arguments of `uvicorn.Config` for an application that `hosting.wsgi` has wrapped."""
+    http = _protocol_class() if AS_GUNICORN.is_possible else "h11"
+    return {"http": http, "ws": "none", "lifespan": "off", "proxy_headers": False}
 
 
 @cache
@@ -54,7 +71,7 @@ def _buffer_class() -> Callable[[Any], Any]:
 
 
 @cache
-def protocol_class() -> type[asyncio.Protocol]:
+def _protocol_class() -> type[asyncio.Protocol]:
     """Return the subclass of uvicorn's `H11Protocol` that serves WSGI applications. It is defined in a
     function, so that this module can be imported without uvicorn.
     """
@@ -62,6 +79,7 @@ def protocol_class() -> type[asyncio.Protocol]:
     from uvicorn.protocols.http.h11_impl import H11Protocol
 
     buffer_class = _buffer_class()
+    may_linger = lingering_close.LINGERING.is_possible
 
     class WsgiProtocol(H11Protocol):
         _has_eof = False
@@ -79,7 +97,8 @@ def protocol_class() -> type[asyncio.Protocol]:
                 self.cycle.waiting_for_100_continue = False
                 response = h11.InformationalResponse(status_code=100, headers=[], reason="Continue")
                 self.transport.write(self.conn.send(response))
-            lingering_close.enable(self)
+            if may_linger:
+                lingering_close.enable(self)
 
         def eof_received(self) -> bool:  # type: ignore[override]
             """Keep the connection open if a response is due, because a client may half-close after its
