@@ -1,7 +1,7 @@
-"""The private names of asyncio that juneau uses outside the test kit. No other module names one by itself.
+"""The private names of asyncio that juneau uses outside the test kit. Each is listed in this module.
 
 Use a function of this module where the cost of a call does not matter. Code that runs for each read or write
-inherits from one of the classes here instead, and uses only what that class declares.
+inherits from one of the classes here instead, and uses only the private names that its base class declares.
 tests/netstack/aio/test_aio_internals.py checks every name against the running Python.
 """
 
@@ -63,6 +63,11 @@ def context_of(source: object) -> Context | None:
     else:  # an object written in C shows it only to the garbage collector, before those of its callbacks
         context = next((each for each in gc.get_referents(source) if isinstance(each, Context)), None)
     return context if isinstance(context, Context) else None
+
+
+def unretrieved_error(task: asyncio.Task[object]) -> BaseException | None:
+    """Unlike `task.exception()`, this does not count as a retrieval, so asyncio still reports the error."""
+    return task._exception if task._log_traceback else None
 
 
 def done_callbacks_of(future: asyncio.Future[Any]) -> list[object]:

@@ -11,6 +11,7 @@ from collections.abc import Coroutine
 from types import CoroutineType
 from typing import Any, Final, TypeVar
 
+from juneau.netstack.aio.asyncio_internals import unretrieved_error
 from juneau.services.hosting import own_tasks
 from juneau.services.tcp_handler_runner import SERVE_CODE
 from juneau.sockets.scope import current, in_start
@@ -63,13 +64,13 @@ def watch_if_of_start(task: asyncio.Task[object]) -> None:
 
 
 def _on_task_of_start_done(task: asyncio.Task[object]) -> None:
-    if _unretrieved_error(task) is not None:
+    if unretrieved_error(task) is not None:
         task.get_loop().call_later(_AWAITED_WITHIN_S, _log_unless_awaited, weakref.ref(task))
 
 
 def _log_unless_awaited(reference: weakref.ref[asyncio.Task[object]]) -> None:
     task = reference()
-    if task is None or _unretrieved_error(task) is None:
+    if task is None or unretrieved_error(task) is None:
         return
 
     router = getattr(current.get(), "router", None)
@@ -77,13 +78,8 @@ def _log_unless_awaited(reference: weakref.ref[asyncio.Task[object]]) -> None:
     log.warning(
         "the task %s of a start has failed%s (run lasting work in `serve`, which is restarted)",
         *(own_tasks.function_name(task), place),
-        exc_info=_unretrieved_error(task),
+        exc_info=unretrieved_error(task),
     )
-
-
-def _unretrieved_error(task: asyncio.Task[object]) -> BaseException | None:
-    """Unlike `task.exception()`, this does not count as a retrieval, so asyncio still reports the error."""
-    return task._exception if task._log_traceback else None
 
 
 class _Unstarted(list[Coroutine[object, object, _T]]):
