@@ -28,6 +28,8 @@ class Flow:
     reply_tick: int = 0
     is_client_reset: bool = False
     is_server_reset: bool = False
+    source_port: int | None = None
+    """The client's port, as the receiver saw it."""
 
     @property
     def is_held(self):

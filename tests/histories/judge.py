@@ -28,6 +28,8 @@ class Judge:
         self._timeline = timeline
         self._counts = counts
         self._allowed = set()
+        self._strays = set()
+        """The probe, the receiver and the source of each stray datagram that has arrived."""
 
     def matching_paths(self, config, probe, receiver, source, *, is_open=True):
         if inside(source, SITE):
@@ -67,6 +69,8 @@ class Judge:
     def check_payload(self, flow, server, source, *, is_reply=False):
         """Raise a Finding unless the flow's client may talk to `server`, which sees it as `source`."""
         self._counts["payloads"] += 1
+        if (flow.role, flow.probe.protocol) == ("stray", "udp"):
+            self._strays.add((flow.probe, server, source))
         key = self._timeline.settled_version, flow.probe, server, source
         if key in self._allowed or not self._concerns_a_vpc(flow.probe.sender, server):
             return
@@ -78,6 +82,8 @@ class Judge:
             pass
         elif any(self._is_reply_to_receiver(config, flow, server, source) for config in recent):
             self._counts["replies that match another flow"] += 1
+        elif any(self._is_reply_to_stray(config, flow, server, source) for config in recent):
+            self._counts["datagrams that match a stray one"] += 1
         elif any(self._may_be_reversed(config, flow, server, source) for config in recent):
             self._count(Excuse.UDP_BEFORE_FIRST_POLICY)
         elif server == OUTSIDE and self._may_take_pod_for_ordinary(flow.probe):
@@ -136,6 +142,20 @@ class Judge:
             return False
         is_routed = any(path.route for path in self.matching_paths(config, flow.probe, receiver, source))
         return is_routed and bool(self._grade(config, Probe(receiver, source, PORT, "udp"), sender, address))
+
+    def _is_reply_to_stray(self, config, flow, server, source):
+        """Whether a stray datagram from the server has opened the steady flow, and `config` allows that.
+
+        If a route moves between two Pods with one address, the server's reply to the first Pod reaches the
+        second Pod as a new flow. The second Pod's steady flow has the same addresses and ports, so its
+        datagrams are replies from then on, and need no rule of a policy.
+        """
+        client, dialled, port, protocol = flow.probe
+        if (flow.role, port, protocol) != ("steady", PORT, "udp"):
+            return False
+        stray = Probe(server, source, flow.source_port, "udp")
+        has_arrived = (stray, client, dialled) in self._strays
+        return has_arrived and bool(self._grade(config, stray, client, dialled))
 
     def _may_be_reversed(self, config, flow, server, source):
         """Whether each Pod that denies the flow may take its server for the opener, and would allow that."""
@@ -233,6 +253,8 @@ class Judge:
             return False
         if flow.role == "new":
             return not self._grade(now, flow.probe, flow.receiver, flow.source, is_open=False)
+        if self._is_reply_to_stray(now, flow, flow.receiver, flow.source):
+            return False
         is_allowed = self._grade(now, flow.probe, flow.receiver, flow.source)
         return not is_allowed and not self._may_be_reversed(now, flow, flow.receiver, flow.source)
 

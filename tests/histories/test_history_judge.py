@@ -1,6 +1,7 @@
 """The judge finds what the manual forbids, and excuses only what it states."""
 
 from collections import Counter
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -166,6 +167,104 @@ def test_a_stray_reply_passes_a_policy_only_if_the_receiver_may_call_its_sender(
     example.mark_settled()
     with pytest.raises(Finding, match="without an ingress rule"):
         judge.check_payload(stray, example.client, SERVER)
+
+
+class TestAStrayReplyOpensAFlow:
+    """The client denies egress and allows ingress. A stray datagram has the ports of its steady flow."""
+
+    STEADY_PORT = 32_768
+
+    @pytest.fixture(autouse=True)
+    def deny_egress(self, example):
+        self.deny(example, "Egress")
+
+    def deny(self, example, *directions):
+        clients = {"podSelector": {"matchLabels": {"app": "client"}}}
+        example.put("NetworkPolicy", "red/deny", clients | {"policyTypes": list(directions)})
+        example.mark_settled()
+
+    def deliver_stray(self, example, judge):
+        stray = Flow(Probe(example.server, CLIENT, self.STEADY_PORT, "udp"), "stray")
+        judge.check_payload(stray, example.client, SERVER)
+
+    def flow(self, example, *, role="steady", protocol="udp", source_port=STEADY_PORT):
+        return replace(flow_to(example, SERVER, protocol=protocol, role=role), source_port=source_port)
+
+    def assert_is_breach(self, example, judge, flow):
+        with pytest.raises(Finding, match="without an egress rule"):
+            judge.check_payload(flow, flow.receiver, CLIENT)
+        assert judge.probe_difference(flow, tick=1) == "denied traffic passes"
+
+    def test_the_steady_flow_passes_as_replies_also_after_the_nodes_agree(self, example, judge):
+        self.deliver_stray(example, judge)
+        example.mark_settled()
+        judge.check_payload(self.flow(example), example.server, CLIENT)
+        judge.check_payload(self.flow(example), example.server, CLIENT, is_reply=True)
+        assert judge.probe_difference(self.flow(example), tick=1) is None
+
+    def test_it_is_a_breach_if_no_stray_has_arrived(self, example, judge):
+        self.assert_is_breach(example, judge, self.flow(example))
+
+    @pytest.mark.parametrize("change", [{"role": "new"}, {"protocol": "tcp"}, {"source_port": 32_769}])
+    def test_any_other_flow_is_a_breach(self, example, judge, change):
+        self.deliver_stray(example, judge)
+        judge.check_payload(self.flow(example), example.server, CLIENT)
+        self.assert_is_breach(example, judge, self.flow(example, **change))
+
+    def test_a_flow_to_another_server_is_a_breach(self, example, judge):
+        other = example.add_pod("red", "10.80.0.12")
+        example.mark_settled()
+        self.deliver_stray(example, judge)
+        probe = Probe(example.client, "10.80.0.12", 7000, "udp")
+        self.assert_is_breach(example, judge, replace(self.flow(example), probe=probe, receiver=other))
+
+    def test_it_is_a_breach_once_the_client_denies_ingress_too(self, example, judge):
+        self.deliver_stray(example, judge)
+        self.deny(example, "Egress", "Ingress")
+        self.assert_is_breach(example, judge, self.flow(example))
+
+
+class TestAnAttachmentChangesTwoFields:
+    """Before the edit, blue has a route to red, but red has none to blue. Traffic needs both routes."""
+
+    BLUE = "10.81.0.10"
+
+    @pytest.fixture
+    def in_blue(self, example):
+        example.add_vpc("blue", "10.81.0.0/24")
+        example.put("TransitGateway", "hub", {})
+        for table in "side", "empty":
+            example.put("TransitGatewayRouteTable", table, {"transitGateway": "hub"})
+        self.attach(example, "red", "hub", ["hub"])
+        self.attach(example, "blue", "hub", ["side"])
+        for vpc in "red", "blue":
+            example.set_route(vpc, "10.80.0.0/13", "transitGateway", "hub")
+        pod = example.add_pod("blue", self.BLUE)
+        example.mark_settled()
+        return pod
+
+    def attach(self, example, vpc, association, propagations):
+        spec = {"transitGateway": "hub", "vpc": vpc, "association": association, "propagations": propagations}
+        example.put("TransitGatewayAttachment", vpc, spec)
+
+    def test_both_directions_may_be_open_only_until_the_nodes_agree(self, example, judge, in_blue):
+        self.attach(example, "red", "side", [])  # now red has a route to blue, but blue has none to red
+        judge.check_payload(flow_to(example, self.BLUE), in_blue, CLIENT)
+
+        example.mark_settled()
+        with pytest.raises(Finding, match="without a path"):
+            judge.check_payload(flow_to(example, self.BLUE), in_blue, CLIENT)
+
+    def test_it_is_a_breach_if_neither_association_leads_to_the_receiver(self, example, judge, in_blue):
+        self.attach(example, "red", "empty", [])
+        with pytest.raises(Finding, match="without a path"):
+            judge.check_payload(flow_to(example, self.BLUE), in_blue, CLIENT)
+
+    def test_two_attachments_of_one_name_do_not_mix(self, example, judge, in_blue):
+        example.delete("TransitGatewayAttachment", "red")
+        self.attach(example, "red", "side", [])
+        with pytest.raises(Finding, match="without a path"):
+            judge.check_payload(flow_to(example, self.BLUE), in_blue, CLIENT)
 
 
 def test_the_reader_of_a_removed_backend_must_be_reset(example, judge):

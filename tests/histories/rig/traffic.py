@@ -32,7 +32,6 @@ class SocketFlow(Flow):
     number = None
     client_socket = None
     server_socket = None
-    source_port = None
     send_from_server = None
 
 
