@@ -559,8 +559,7 @@ class ClaimController(Controller[AllocationClaim]):
 
         # A node that has missed a Subnet's deletion still sends with its VNI, so the next Subnet must not
         # get it (decision 0108). A lab has only one node, and keeps its ids the same from run to run.
-        is_lab = self.installation.allocate_in_default
-        if pool.name == generated_names.VNIS and not is_lab:
+        if pool.name == generated_names.VNIS and not self.installation.is_lab:
             return self._random_free(pool)
         return self._first_free(pool, claim.spec.resource_ref.namespace)
 

@@ -84,8 +84,7 @@ class PodController(Controller[Pod]):
 
         # A gated Pod gets no address yet, because a job queue may hold back more Pods than the Subnet has
         # addresses. A lab, which runs without Kubernetes, ignores scheduling gates.
-        is_lab = self.installation.allocate_in_default
-        if pod.spec.scheduling_gates and not is_lab:
+        if pod.spec.scheduling_gates and not self.installation.is_lab:
             if existing is not None and existing.is_owned_by(pod) and not pod.stateful_set:
                 await self.disown(existing)  # an earlier release of juneau has created it
             return
@@ -93,7 +92,7 @@ class PodController(Controller[Pod]):
         subnet = self.objects.get(Subnet, pod.subnet)
         if pod.spec.host_network or subnet is None:
             return
-        if subnet.spec.vpc == DEFAULT_VPC and not is_lab:
+        if subnet.spec.vpc == DEFAULT_VPC and not self.installation.allocate_in_default:
             return  # the cluster's own CNI plugin gives it an address
 
         reference = PodReference(name=pod.name, uid=pod.metadata.uid, interface=generated_names.POD_INTERFACE)
@@ -176,8 +175,9 @@ class NetworkEndpointController(Controller[NetworkEndpoint]):
         return old is not None and new is not None
 
     async def reconcile(self, endpoint: NetworkEndpoint) -> None:
-        is_lab = self.installation.allocate_in_default  # its kubelet sets no owners, and deletes them itself
-        if not is_lab and _is_orphaned(self.objects, endpoint):
+        if self.installation.is_lab:  # its kubelet sets no owners, and deletes the endpoints itself
+            return
+        if _is_orphaned(self.objects, endpoint):
             await self.disown(endpoint)
 
 
