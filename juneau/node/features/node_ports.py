@@ -280,31 +280,46 @@ class NodePorts(PerServiceFeature):
             self._cluster_ips.record(key, summary)
 
     async def after_write(self, view: ClusterView, keys: Collection[Name], *, is_all: bool) -> None:
-        changed = list[Element]()
-        narrowed = []
+        """Bring the DNAT table and the metrics up to date for the Services in `keys`, whose map entries were
+        just written. `is_all` means that `keys` has all Services that exist.
+        """
+        # Node ports are served at the node's own addresses, so the table has an element for each address.
+        changed_elements = list[Element]()
         own = addresses_of(view.machines.get(view.node))
         if self._dnat and own != self._own:
             self._own = own
-            changed += await self._dnat.put(NODE, map(node_port_rules.node_address, own))
-        async for key in paced({*keys, *self._applied} if is_all else keys):
+            changed_elements += await self._dnat.put(NODE, map(node_port_rules.node_address, own))
+
+        # After a resync, a Service that is applied but not among `keys` was deleted, and must be removed.
+        to_compare = {*keys, *self._applied} if is_all else keys
+        with_other_clients = []
+        async for key in paced(to_compare):
             found = served(Lookup(view), key)
             old = self._applied.get(key)
             new = _Applied(found.exposure, found.vpc.name, own) if found else None
             if new == old:
                 continue
-            self._note(view, key, new)
+
+            self._record_applied(view, key, new)
             if self._dnat:
-                changed += await self._dnat.put(key, new.exposure.elements(own) if new else ())
+                changed_elements += await self._dnat.put(key, new.exposure.elements(own) if new else ())
             if old and new and old.exposure.clients != new.exposure.clients:
-                narrowed.append(key)
+                with_other_clients.append(key)
+
         if self._cluster_ips:
-            changed += await self._cluster_ips.put(view, keys, is_all=is_all)
+            changed_elements += await self._cluster_ips.put(view, keys, is_all=is_all)
+
+        # `put` has only noted the elements, so that the kernel gets them together.
         if self._dnat:
-            await self._dnat.write(changed)
-            for key in narrowed:
+            await self._dnat.write(changed_elements)
+            # conntrack would keep the connections of clients that the new source ranges no longer allow.
+            for key in with_other_clients:
                 await self._dnat.flush_owner(key)
 
-    def _note(self, view: ClusterView, key: Name, new: _Applied | None) -> None:
+    def _record_applied(self, view: ClusterView, key: Name, new: _Applied | None) -> None:
+        """Remember what is served of a Service, or None for nothing, and give its ports their metrics. Warn
+        if some of its load balancer addresses are left out.
+        """
         if new is None:
             del self._applied[key], self._traffic.endpoints[key]
             return
