@@ -1,7 +1,7 @@
 """`make limits`: limits on time and memory, in situations that the tests set up.
 
 It runs the tests with the marker `measures`, one at a time and for longer, and judges the worst figure of
-each kind (tests/measurements.py). Arguments go to pytest: `-k flood`, `-m cluster`.
+each kind (tests/harness/measurements.py). Arguments go to pytest: `-k flood`, `-m cluster`.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 from juneau.linux.capabilities import missing_privilege
 from juneau.node.process.doctor import build
 
-pytest_plugins = ["tests.durations", "tests.tiers"]
+pytest_plugins = ["tests.harness.durations", "tests.harness.tiers"]
 
 # The speed of the machine must not matter. Only `make fuzz` tries new examples in each run.
 settings.register_profile("ci", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)

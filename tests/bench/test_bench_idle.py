@@ -12,7 +12,7 @@ import pytest
 
 from bench.model import Peer
 from bench.workloads import idle
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 SERVER = """
 import sys, time

@@ -13,7 +13,7 @@ import pytest
 
 from bench.handler import Handler, UdpEcho, handle
 from bench.load import program
-from tests.waiting import until
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no cc")
 SECONDS = "0.2"

@@ -41,8 +41,8 @@ from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.dns.service import DnsService
 from juneau.services.dns.settings import DnsSettings
-from tests import node_view
 from tests.cli import bpf_prediction
+from tests.stand_ins import node_view
 
 Item = dict[str, Any]
 NODES = {"one": "192.0.2.1", "two": "192.0.2.2"}

@@ -16,7 +16,7 @@ from juneau.cli.kubectl import sysdump
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden, full_name
 from juneau.cli.kubectl.commands import app
 from juneau.control.api.resources import ANNOTATION, BY_KIND
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 READY = {"phase": "Running", "podIP": "10.0.0.9", "conditions": [{"type": "Ready", "status": "True"}]}
 CRASHING = {

@@ -14,7 +14,7 @@ from juneau.cli.main import app
 from juneau.cli.manifest_files import read_manifests, warn_of_pods_outside_vpcs
 from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 SHOP = (
     f"{vpc('blue')}---\n{subnet('blue', 'blue')}---\n"

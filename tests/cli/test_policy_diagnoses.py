@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cli.simulated_cluster import network, pod, service, world
-from tests.cluster_policies import ALL_PODS, app, ingress, manifest
+from tests.manifests.cluster_policies import ALL_PODS, app, ingress, manifest
 
 BLUE = [
     *network("blue", "10.80.0.0/24", service={"consume": True}),

@@ -11,8 +11,8 @@ import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from tests.manifest_text import endpoint, pod, service, subnet, vpc
-from tests.workload_text import manifest, pod_spec, workload
+from tests.manifests.manifest_text import endpoint, pod, service, subnet, vpc
+from tests.manifests.workload_text import manifest, pod_spec, workload
 
 Validate = Callable[..., tuple[int, list[str]]]
 BLUE = f"{vpc('blue')}---\n{subnet('blue', 'blue')}"

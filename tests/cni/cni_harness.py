@@ -28,7 +28,7 @@ from juneau.node.cni.settings import CniSettings
 from juneau.node.daemon import Daemon, DaemonSettings
 from juneau.packetplane.types import PlaneSettings
 from tests.cni.fake_node import NETWORK, FakeNode
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 NODE: Final = "here"
 

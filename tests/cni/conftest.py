@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.cni.fake_node import FakeNode
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 SOURCES = Path(__file__).parents[2] / "cni"
 BUILDS = {

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from juneau.node.cni.install import wrap
 from juneau.node.cni.settings import CniSettings
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 ANNOTATIONS: Final = "io.kubernetes.cri.pod-annotations"
 CONTAINER: Final = "c0ffee"

@@ -25,9 +25,9 @@ from juneau.node.linux import veth
 from juneau.node.linux.veth import PodLink
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
-from tests.manifest_text import pod, subnet, vpc
-from tests.null_plane import NullPlane
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.stand_ins.null_plane import NullPlane
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 HERE = "here"
 

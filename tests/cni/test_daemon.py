@@ -20,8 +20,8 @@ from juneau.node.observe.client import NodeError
 from juneau.node.process.uninstall import remove
 from tests.cni.cni_harness import NODE, CniHarness, cni_harness, pings, start
 from tests.cni.fake_node import FakeNode
-from tests.manifest_text import pod, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.timing.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.parametrize("program", ["static"], indirect=True)]
 

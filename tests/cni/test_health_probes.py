@@ -17,8 +17,8 @@ from juneau.packetplane import PlaneError, tc_filters
 from juneau.packetplane.io.tap import Tap
 from tests.cni.cni_harness import CniHarness, cni_harness
 from tests.cni.fake_node import FakeNode
-from tests.ports import reserved_port
-from tests.waiting import until
+from tests.stand_ins.ports import reserved_port
+from tests.timing.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.parametrize("program", ["static"], indirect=True)]
 

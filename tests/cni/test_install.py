@@ -17,7 +17,7 @@ from juneau.node.cni import install
 from juneau.node.cni.install import CONFIGURATION, PROGRAM, Installer, configure, uninstall
 from juneau.node.cni.settings import CniSettings
 from juneau.node.process import doctor
-from tests.waiting import until
+from tests.timing.waiting import until
 
 BRIDGE = {"type": "bridge", "capabilities": {"ipRanges": True, "mac": False}}
 CLUSTER = {"cniVersion": "0.4.0", "name": "cluster", "disableCheck": True, "plugins": [BRIDGE]}

@@ -10,7 +10,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Node, ObjectMeta
 from juneau.node.cni import startup_taint
 from juneau.node.cni.settings import CniSettings
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 @pytest.mark.parametrize(

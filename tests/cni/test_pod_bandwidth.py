@@ -9,8 +9,8 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.abi_bandwidth import DIRECTIONS, KEY, NO_POD, Bucket
 from tests.cni.cni_harness import cni_harness, start
 from tests.cni.fake_node import ANNOTATIONS, NETWORK
-from tests.manifest_text import pod, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.timing.waiting import until
 
 pytestmark = [
     pytest.mark.root,

@@ -20,9 +20,9 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.services import load
 from tests.cni.cni_harness import NODE, cni_harness, pings, start
-from tests.manifest_text import pod, service, subnet, vpc
-from tests.refusing_nft import refuse
-from tests.waiting import until
+from tests.manifests.manifest_text import pod, service, subnet, vpc
+from tests.stand_ins.refusing_nft import refuse
+from tests.timing.waiting import until
 
 pytestmark = [
     pytest.mark.root,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from juneau.control.api.resources import now
-from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
+from tests.manifests.manifest_text import endpoint, ours, pod, service, subnet, vpc
 
 
 class Case(NamedTuple):

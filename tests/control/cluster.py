@@ -17,7 +17,7 @@ from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.addressing import InstalledService
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 SERVICES = (
     InstalledService("dns", 2),

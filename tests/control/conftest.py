@@ -16,7 +16,7 @@ import pytest
 from juneau.control.ipam_audit import audit
 from tests.control import api_sample
 from tests.control.cluster import Cluster
-from tests.ports import reserved_port
+from tests.stand_ins.ports import reserved_port
 
 if TYPE_CHECKING:
     from tests.control.installed import Installed

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.manifest_text import ours, vpc
+from tests.manifests.manifest_text import ours, vpc
 
 POOL = "{endpointPool: {cidrs: [%s]}}"
 GUEST = vpc("guest", POOL % "10.80.255.0/28")

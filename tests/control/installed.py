@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from e2e.control_plane import ControlPlane
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 

@@ -34,7 +34,7 @@ from juneau.control.webhooks.server import KINDS, serving
 from juneau.model.addressing import InstalledService
 from tests.control.cluster import SERVICES, Cluster, parse
 from tests.control.installed import Installed
-from tests.waiting import until
+from tests.timing.waiting import until
 
 _TIMEOUT_S: Final = 180.0
 _PAUSE_S: Final = 0.05

@@ -7,7 +7,7 @@ from typing import Any
 
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import BY_KIND, Resource
-from tests.large_objects import Document
+from tests.manifests.large_objects import Document
 
 NAMESPACE = {"apiVersion": "v1", "kind": "Namespace"}
 NAMESPACE |= {"metadata": {"name": "shop", "labels": {"juneau.loutres.me/subnet": "a"}}}

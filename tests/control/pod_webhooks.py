@@ -14,7 +14,7 @@ from juneau.control.store.informer import Informer
 from juneau.control.webhooks.review import Reviewer
 from tests.control.admission_kit import parse
 from tests.control.readmitted_pods import SERVICES
-from tests.manifest_text import namespace, subnet, vpc
+from tests.manifests.manifest_text import namespace, subnet, vpc
 
 OFF = "{virtualServices: {ntp: {enabled: false}, proxy: {enabled: false}}}"
 

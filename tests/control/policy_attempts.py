@@ -16,7 +16,7 @@ from juneau.control.api.graph.deletion_protection import FINALIZER
 from juneau.control.store.api_requests import JSON_PATCH, MERGE, Connection
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import StoreError
-from tests.waiting import until
+from tests.timing.waiting import until
 
 STRICT: Final = Path(__file__).parents[2] / "deploy/chart/strict-tenancy.yaml"
 POD_DELETION: Final = STRICT.with_name("pod-deletion.yaml")

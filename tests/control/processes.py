@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.control.installed import Installed
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 WAIT_TIMEOUT_S: Final = 180.0
 

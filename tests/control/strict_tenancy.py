@@ -6,7 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 POLICY = ROOT / "deploy/chart/strict-tenancy.yaml"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from juneau.control.api.resources import ALL, Namespace
 from tests.control.cluster import parse
-from tests.manifest_text import endpoint, ours, service, subnet, vpc
+from tests.manifests.manifest_text import endpoint, ours, service, subnet, vpc
 
 POOL = "{service: {consume: true}, endpointPool: {cidrs: [10.80.255.0/28]}}"
 RELEASE = {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "default"}

@@ -6,8 +6,8 @@ import re
 import subprocess
 from itertools import count
 
-from tests.doc_blocks import ROOT, block
-from tests.waiting import until
+from tests.docs.doc_blocks import ROOT, block
+from tests.timing.waiting import until
 
 
 def guide(marker):

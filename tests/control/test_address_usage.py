@@ -12,8 +12,8 @@ from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE
 from juneau.control.controllers import broadcast_budget, metrics
 from juneau.testing.network import Network
 from tests.control.cluster import Cluster, node
-from tests.manifest_text import endpoint, pod, subnet, vpc
-from tests.scraped_metrics import total
+from tests.manifests.manifest_text import endpoint, pod, subnet, vpc
+from tests.node.observe.scraped_metrics import total
 
 SMALL = vpc("blue"), subnet("a", "blue", "10.80.0.0/28")
 """It has 10 addresses, and the service hello takes one."""

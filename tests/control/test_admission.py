@@ -48,7 +48,7 @@ from tests.control.admission_cases import (
 )
 from tests.control.admission_kit import INSTALLATION, existing, parse, refusal
 from tests.control.cluster import Cluster
-from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
+from tests.manifests.manifest_text import endpoint, ours, pod, service, subnet, vpc
 
 
 def test_settings_that_were_valid_in_an_earlier_version_of_the_service_do_not_prevent_other_changes():

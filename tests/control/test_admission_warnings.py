@@ -12,7 +12,7 @@ from juneau.control.store.client import ApiStore
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.server import ApiServer
 from tests.control.admission_kit import INSTALLATION, existing, parse, refusal, warnings
-from tests.manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
+from tests.manifests.manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
 
 BLUE = vpc("blue", ROUTING), subnet("a", "blue")
 NODE = """apiVersion: v1

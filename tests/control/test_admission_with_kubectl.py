@@ -15,7 +15,7 @@ from tests.control.admission_cases import CASES
 from tests.control.admission_kit import INSTALLATION, parse
 from tests.control.installed import Installed
 from tests.control.kubernetes_cluster import KubernetesCluster, complete
-from tests.manifest_text import vpc
+from tests.manifests.manifest_text import vpc
 
 pytestmark = [pytest.mark.api, pytest.mark.asyncio(loop_scope="module")]
 

@@ -29,8 +29,8 @@ from tests.control.controller_manifests import POOL
 from tests.control.faulty_proxy import Fault, FaultyProxy
 from tests.control.installed import Installed
 from tests.control.kubernetes_cluster import KubernetesCluster
-from tests.manifest_text import backends, endpoint, pod, subnet, vpc, with_ip
-from tests.waiting import until
+from tests.manifests.manifest_text import backends, endpoint, pod, subnet, vpc, with_ip
+from tests.timing.waiting import until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -10,11 +10,11 @@ import pytest
 
 from juneau.control import manifest_reader
 from juneau.lab.manifest_validation import check, installation
-from tests import shop_chart
 from tests.control.installed import Installed
 from tests.control.processes import Processes
-from tests.manifest_variants import FORMS, SCALARS
-from tests.waiting import wait_until
+from tests.manifests import shop_chart
+from tests.manifests.manifest_variants import FORMS, SCALARS
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -5,7 +5,7 @@ import pytest
 from juneau.control.api.resources import Namespace, Service, Vpc
 from juneau.control.apply import apply
 from tests.control.cluster import parse
-from tests.manifest_text import ROUTING, namespace, pod, service, subnet, vpc
+from tests.manifests.manifest_text import ROUTING, namespace, pod, service, subnet, vpc
 
 LABEL = "juneau.loutres.me/subnet"
 

@@ -10,7 +10,7 @@ from juneau.control.api.resources import Key, Resource
 from juneau.control.ipam_audit import audit
 from tests.control.cluster import Cluster
 from tests.control.controller_manifests import GUEST
-from tests.manifest_text import endpoint, pod, subnet, vpc
+from tests.manifests.manifest_text import endpoint, pod, subnet, vpc
 
 CLAIM = "vpc-endpoint-ip-guest--vpcendpoint--e--status-address"
 LEASE = "vpc-endpoint-ip-guest--10.80.255.2"

@@ -9,7 +9,7 @@ from juneau.control.api.resources import Pod, VpcSpec
 from juneau.control.store.cached_objects import for_node
 from juneau.model.bandwidth import UNLIMITED, Bandwidth
 from tests.control.admission_kit import INSTALLATION, existing, parse, refusal, warnings
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 
 BLUE = vpc("blue"), subnet("a", "blue")
 DAEMON = """apiVersion: v1

@@ -12,7 +12,7 @@ from juneau.control.controllers import broadcast_budget
 from juneau.control.controllers.broadcast_budget import MAX_INTERVAL_S, URGENT_S, BroadcastBudget
 from juneau.testing.network import Network
 from tests.control.cluster import Cluster, node, parse
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 
 STATEFUL_SET = res.OwnerReference(
     api_version="apps/v1", kind="StatefulSet", name="db", uid="1", controller=True

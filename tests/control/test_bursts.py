@@ -18,7 +18,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.testing.network import Network
 from tests.control.cluster import Cluster
 from tests.control.remote_store import RemoteStore
-from tests.manifest_text import ours, subnet, vpc
+from tests.manifests.manifest_text import ours, subnet, vpc
 
 _LATENCY_S = 0.02
 _SELECTOR = "{podSelector: {namespace: default, selector: {matchLabels: {app: web}}}}"

@@ -17,7 +17,7 @@ from juneau.control.webhooks import daemon_set_warnings
 from juneau.model.caller_addresses import DEFAULT_POOL, check_pool
 from tests.control import admission_kit as kit
 from tests.control.cluster import Cluster, parse
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 embedded = pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 

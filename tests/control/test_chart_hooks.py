@@ -14,7 +14,7 @@ import pytest
 from e2e.control_plane import ControlPlane
 from juneau.control.store.cluster_connection import ClusterConnection
 from tests.control.installed import DEPLOY
-from tests.helm_template import template
+from tests.manifests.helm_template import template
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

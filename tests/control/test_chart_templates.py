@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from juneau.control.api.cluster_settings import Installation
-from tests.doc_blocks import ROOT
-from tests.helm_template import objects, template
+from tests.docs.doc_blocks import ROOT
+from tests.manifests.helm_template import objects, template
 
 pytestmark = pytest.mark.api  # they start no API server, but only that suite may need Helm
 

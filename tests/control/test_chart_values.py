@@ -16,7 +16,7 @@ from juneau.control.store.interface import Refused
 from juneau.model.caller_addresses import check_pool
 from juneau.model.tenant_trust import Tenancy
 from tests.control.json_api import Client, JsonApi
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 needs_helm = pytest.mark.api
 DEFAULTS = {"podCIDR": "10.244.0.0/16", "serviceCIDR": "10.96.0.0/12", "callerPool": "240.0.0.0/6"}

@@ -14,7 +14,7 @@ from juneau.control.api.resources import API_VERSION, ClusterNetworkPolicy
 from juneau.control.store.client import read
 from juneau.model.netpol.cluster_policy import PREFIXES, Action, deny_all
 from juneau.model.netpol.cluster_rule_table import RuleTable
-from tests.cluster_policies import ALL_PODS, ANYWHERE, egress, manifest, resource, tcp
+from tests.manifests.cluster_policies import ALL_PODS, ANYWHERE, egress, manifest, resource, tcp
 
 NAMES = {"domainNames": ["*.example.com"]}
 

@@ -11,7 +11,7 @@ from juneau.control.ipam_audit import service_ranges
 from juneau.control.store.interface import Refused
 from juneau.services.proxy.service import ProxyService
 from tests.control.cluster import SERVICES, Cluster, parse
-from tests.manifest_text import ours, pod, service, subnet, vpc
+from tests.manifests.manifest_text import ours, pod, service, subnet, vpc
 
 ROUTING = "{service: {consume: true}, virtualServices: {proxy: {enabled: true, allow: [example.org]}}}"
 EXTRA = [IPv4Network("172.20.0.0/16"), IPv4Network("100.64.0.0/10")]

@@ -39,7 +39,7 @@ from tests.control.controller_manifests import (
     record,
 )
 from tests.control.vpc_endpoint_example import DOCUMENT, DOCUMENT_ROUTES, is_part
-from tests.manifest_text import backends, endpoint, ours, pod, service, subnet, vpc, with_ip
+from tests.manifests.manifest_text import backends, endpoint, ours, pod, service, subnet, vpc, with_ip
 
 
 async def test_the_example_of_the_vpcendpoint_document(cluster: Cluster):

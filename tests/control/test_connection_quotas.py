@@ -21,9 +21,9 @@ from juneau.control.api.resources import Pod
 from juneau.control.controllers import process
 from juneau.control.webhooks import connection_quotas, server
 from juneau.control.webhooks.connection_quotas import ClientQuotas
-from tests.ports import reserved_port
-from tests.scraped_metrics import total
-from tests.waiting import until
+from tests.node.observe.scraped_metrics import total
+from tests.stand_ins.ports import reserved_port
+from tests.timing.waiting import until
 
 API_SERVER, POD, UNKNOWN = "127.0.0.1", "127.0.1.1", "127.0.2.1"
 PODS = [f"127.0.1.{number}" for number in range(1, 41)]

@@ -20,7 +20,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import StoreError
 from tests.control.cluster import Cluster, CountingStore, node
 from tests.control.controller_manifests import GATEWAY, POOL, PROVIDER, attachment
-from tests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
+from tests.manifests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 NODE = node("n1", "192.0.2.1")
 ROUTES = (

@@ -29,7 +29,7 @@ from juneau.control.store.interface import Busy
 from juneau.model.addressing import InstalledService
 from tests.control.cluster import Cluster, CountingStore, node
 from tests.control.controller_manifests import GATEWAY, GUEST, POOL, PROVIDER, attachment
-from tests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
+from tests.manifests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 SHOP = (vpc("shop"), subnet("a", "shop"))
 

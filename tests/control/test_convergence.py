@@ -28,8 +28,8 @@ from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
 from tests.control.cluster import parse
 from tests.control.tenant_chart import keys
-from tests.manifest_text import endpoint, ours, service, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import endpoint, ours, service, subnet, vpc
+from tests.timing.waiting import until
 
 HERE = cluster_objects.node_name(0)
 _BUMPED = 10**18

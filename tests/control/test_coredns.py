@@ -36,8 +36,8 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.ids import TenantId
 from juneau.services.dns.resolver import Resolver
 from juneau.services.dns.settings import ResolverSettings
-from tests.node_view import view
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.stand_ins.node_view import view
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 PROGRAM: Final = CACHE / "coredns-v1.15.0/coredns"
 pytestmark = [

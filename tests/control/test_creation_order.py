@@ -26,10 +26,10 @@ from juneau.control.api.resources import (
 )
 from juneau.control.ipam_audit import audit
 from juneau.control.store.interface import NotFound, Refused
-from tests import node_view
 from tests.control.cluster import Cluster
 from tests.control.tenant_chart import BRIDGE, CHART, HUB, POOL, attachment, keys
-from tests.manifest_text import ROUTING, endpoint, namespace, ours, plain_service, pod, subnet, vpc
+from tests.manifests.manifest_text import ROUTING, endpoint, namespace, ours, plain_service, pod, subnet, vpc
+from tests.stand_ins import node_view
 
 AS_HELM = sorted(CHART, key=lambda each: (not isinstance(each, Service), each.kind))
 

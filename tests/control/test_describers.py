@@ -23,7 +23,7 @@ from juneau.model.settings_questions import NoVerdict, collect_questions
 from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import InvalidSettings, ServerNotAllowed, read
 from juneau.services import LoadError
-from tests.waiting import until
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems confine no describer")
 

@@ -9,7 +9,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from juneau.control.api.resources import AllocationClaim, VpcEndpoint
 from juneau.control.api.resources.meta import DnsNameOrWildcard
-from tests.manifest_text import endpoint, vpc
+from tests.manifests.manifest_text import endpoint, vpc
 
 NAME = TypeAdapter(DnsNameOrWildcard)
 PATTERN = re.compile(NAME.json_schema()["pattern"])

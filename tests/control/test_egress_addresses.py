@@ -17,7 +17,7 @@ from juneau.services.members import claim_of
 from juneau.services.proxy.service import ProxyService
 from tests.control.cluster import Cluster, node, parse
 from tests.e2e.earlier_release import BEFORE_EGRESS_ADDRESSES, check_out
-from tests.manifest_text import ours, subnet, vpc
+from tests.manifests.manifest_text import ours, subnet, vpc
 
 ADDRESS = "192.0.2.50"
 PROXY = "virtualServices: {proxy: {enabled: true}}"

@@ -13,7 +13,7 @@ from juneau.control.api.resources import Service, Vpc
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import Conflict, StoreError
-from tests.manifest_text import service, vpc
+from tests.manifests.manifest_text import service, vpc
 
 STORED = {"uid": "u", "resourceVersion": "5", "generation": 3, "creationTimestamp": "2024-01-02T03:04:05Z"}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.control.admission_kit import existing, refusal
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 
 def replica(name, deployment, revision):

@@ -16,7 +16,7 @@ from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.resources import Namespace
 from juneau.model.tenant_trust import Tenancy
 from tests.control.admission_kit import INSTALLATION, existing, parse
-from tests.manifest_text import ROUTING, namespace, pod, service, subnet, vpc
+from tests.manifests.manifest_text import ROUTING, namespace, pod, service, subnet, vpc
 
 ONLY = "allowedNamespaces: {matchLabels: {team: other}}"
 DELETED = "metadata: {deletionTimestamp: '2020-01-01T00:00:00Z', "

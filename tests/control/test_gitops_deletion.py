@@ -12,8 +12,8 @@ from juneau.control.store import paths
 from juneau.control.store.interface import NotFound, Refused
 from tests.control.cluster import parse
 from tests.control.tenant_chart import CHART, RELEASE, keys
-from tests.manifest_text import ours, pod, service, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import ours, pod, service, subnet, vpc
+from tests.timing.waiting import until
 
 
 def flux(resource):

@@ -17,8 +17,8 @@ from juneau.control.store import paths
 from juneau.control.store.api_requests import MERGE
 from juneau.packetplane.bpf import abi
 from tests.control.watching_node import HERE, THERE, watching
-from tests.manifest_text import ours, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.timing.waiting import until
 
 POOL = "{service: {provider: {natSourceSubnet: default}}, endpointPool: {cidrs: [10.9.0.0/24]}}"
 SHARED = ""

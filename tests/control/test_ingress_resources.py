@@ -15,8 +15,8 @@ from juneau.control.webhooks import ingress_warnings
 from juneau.lab.kube import node_port_allocator
 from tests.control.admission_kit import existing, refusal, warnings
 from tests.control.cluster import parse
-from tests.manifest_text import ours, service, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import ours, service, subnet, vpc
+from tests.timing.waiting import until
 
 PROVIDER = "{service: {provider: {natSourceSubnet: a}}}"
 OPEN = "{service: {provider: {natSourceSubnet: a, nodePorts: true}}}"

@@ -8,7 +8,7 @@ from juneau.control import manifest_reader
 from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.lab.manifest_validation import check, installation
 from juneau.model.tenant_trust import Tenancy
-from tests.manifest_text import ROUTING, namespace, ours, plain_service, subnet, vpc
+from tests.manifests.manifest_text import ROUTING, namespace, ours, plain_service, subnet, vpc
 
 NETWORK = vpc("ada", ROUTING), subnet("ada", "ada")
 NAMESPACE = namespace("ada", "ada, pod-security.kubernetes.io/enforce: baseline")

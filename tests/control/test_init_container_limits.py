@@ -10,7 +10,7 @@ import pytest
 from juneau.control.api.resources.quantities import quantity
 from juneau.model.addressing import InstalledService, PodFile
 from tests.control.kubernetes_cluster import KubernetesCluster
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.control.installed import Installed
 from tests.control.processes import Processes
-from tests.doc_blocks import block, page_of_install
-from tests.manifest_text import endpoint, pod, subnet, vpc
-from tests.waiting import wait_until
+from tests.docs.doc_blocks import block, page_of_install
+from tests.manifests.manifest_text import endpoint, pod, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

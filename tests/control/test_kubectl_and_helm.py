@@ -21,8 +21,8 @@ from tests.control.installed import DEPLOY
 from tests.control.kubernetes_cluster import KubernetesCluster
 from tests.control.readmitted_pods import PROBE_PORTS, SERVICES
 from tests.control.tenant_chart import CHART, keys
-from tests.doc_blocks import block
-from tests.manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
+from tests.docs.doc_blocks import block
+from tests.manifests.manifest_text import ROUTING, namespace, plain_service, pod, service, subnet, vpc
 
 pytestmark = pytest.mark.api
 

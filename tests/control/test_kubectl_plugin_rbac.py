@@ -24,8 +24,8 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.node.process.event_writer import EventWriter
 from tests.control.installed import Installed
 from tests.control.kubernetes_cluster import KubernetesCluster
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.asyncio(loop_scope="module")]
 

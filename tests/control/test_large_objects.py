@@ -36,12 +36,12 @@ from juneau.model.addressing import InstalledService
 from juneau.model.tenant_trust import Tenancy
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.proxy.settings import ProxySettings
-from tests import large_objects
 from tests.control.cluster import Cluster, parse
 from tests.control.long_lists import having, resource
-from tests.counted_calls import counted_calls
-from tests.large_objects import WORST, Document, Place, ours
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests import large_objects
+from tests.manifests.large_objects import WORST, Document, Place, ours
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.timing.counted_calls import counted_calls
 
 INSTALLED = (
     InstalledService("dns", 2, settings=DnsSettings),

@@ -11,7 +11,7 @@ from juneau.packetplane.bpf.abi import GATEWAY_SOURCE
 from juneau.packetplane.types import HOST_LINK_ADDRESS, HOST_NAT_SOURCE
 from tests.control.admission_cases import pool
 from tests.control.admission_kit import INSTALLATION, existing, parse, refusal, warnings
-from tests.manifest_text import endpoint, vpc
+from tests.manifests.manifest_text import endpoint, vpc
 
 ALL = "169.254.0.0/16"
 

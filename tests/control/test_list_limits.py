@@ -14,11 +14,11 @@ from juneau.control.api.resources import USER_KINDS, EndpointSlice, Resource, Se
 from juneau.control.store.interface import Refused
 from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit
 from juneau.services.load import own_services
-from tests import large_objects
 from tests.control.cluster import Cluster
 from tests.control.long_lists import NAMESPACE, having, resource, with_list
-from tests.large_objects import Document, Place, ours
-from tests.manifest_text import subnet, vpc
+from tests.manifests import large_objects
+from tests.manifests.large_objects import Document, Place, ours
+from tests.manifests.manifest_text import subnet, vpc
 
 SETTINGS = {service.name: service.settings_class for service in own_services()}
 

@@ -20,7 +20,7 @@ from juneau.control.store.interface import StoreError
 from juneau.model.tenant_trust import Tenancy
 from tests.control.cluster import Cluster, node
 from tests.control.strict_tenancy import ROOT, J, with_policy
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

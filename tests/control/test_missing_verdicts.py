@@ -19,7 +19,7 @@ from juneau.model import settings_questions
 from juneau.model.addressing import InstalledService
 from juneau.model.settings_questions import NoVerdict, Verdict
 from juneau.model.virtual_service_settings import read
-from tests.waiting import until
+from tests.timing.waiting import until
 
 # Each Vpc has its name as a setting. For "implied", a validator enables the service.
 SETTINGS = {"valid": {"enabled": True}, "invalid": {"enabled": True}, "implied": {}}

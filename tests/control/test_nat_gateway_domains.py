@@ -12,8 +12,8 @@ from juneau.control.api.resources import AllocationClaim, NATGateway
 from juneau.control.ipam_audit import audit
 from juneau.control.store.server import ApiServer
 from tests.control.cluster import Cluster, parse
-from tests.doc_blocks import ROOT
-from tests.manifest_text import ours, vpc
+from tests.docs.doc_blocks import ROOT
+from tests.manifests.manifest_text import ours, vpc
 
 
 def gateway(domains=None, name="out"):

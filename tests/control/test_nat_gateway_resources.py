@@ -7,7 +7,7 @@ from juneau.control.ipam_audit import audit
 from juneau.control.store.interface import Refused
 from juneau.model.tenant_trust import Tenancy
 from tests.control.cluster import Cluster, parse
-from tests.manifest_text import ours, vpc
+from tests.manifests.manifest_text import ours, vpc
 
 STRICT = Tenancy(strict=True, servers=("192.168.0.0/16", "10.1.0.0/16:53", "logs.example.com"))
 

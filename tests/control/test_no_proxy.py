@@ -12,7 +12,7 @@ from juneau.control.api.mutation.keep_injected_fields import keep_additions
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.model.addressing import InstalledService
 from juneau.services.proxy.service import ProxyService
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 
 PLAIN = Installation([InstalledService("dns", 2), ProxyService().claim])
 EXTENDED = replace(

@@ -20,8 +20,8 @@ from juneau.node.sync import watch_scope
 from juneau.node.sync.programming_latency import TimedQueue
 from tests.control.cluster import Cluster, parse
 from tests.control.watching_node import watching, web
-from tests.manifest_text import subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import until
 
 COUNT = 40
 FEW = 5

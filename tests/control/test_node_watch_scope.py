@@ -17,8 +17,8 @@ from juneau.control.store.status_error_conversion import to_error
 from juneau.node.sync import reconciler
 from tests.control.cluster import Cluster, parse
 from tests.control.watching_node import HERE, THERE, Watcher, watching, web
-from tests.manifest_text import endpoint, ours, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import endpoint, ours, subnet, vpc
+from tests.timing.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -16,8 +16,8 @@ import yaml
 
 from e2e.control_plane import ControlPlane
 from tests.control.policy_attempts import check_roles, check_tenants
-from tests.manifest_text import vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.api
 

@@ -16,7 +16,7 @@ from juneau.control.webhooks.review import Reviewer
 from juneau.model.tenant_trust import Tenancy
 from tests.control.cluster import Cluster, parse
 from tests.control.json_api import Client, JsonApi
-from tests.manifest_text import namespace, pod, subnet, vpc
+from tests.manifests.manifest_text import namespace, pod, subnet, vpc
 
 READY = "juneau.loutres.me/ready"
 ABSENT = "juneau.loutres.me/absent"

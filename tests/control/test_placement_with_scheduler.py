@@ -12,8 +12,8 @@ from juneau.control.api.resources import Node, PodSpec
 from juneau.control.webhooks.daemon_set_nodes import includes
 from tests.control.installed import DEPLOY, Installed
 from tests.control.processes import Processes
-from tests.manifest_text import namespace, subnet, vpc
-from tests.waiting import wait_until, wait_until_gone
+from tests.manifests.manifest_text import namespace, subnet, vpc
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.api
 

@@ -14,8 +14,8 @@ from juneau.control.controllers import vpc_endpoint_pod_addresses
 from juneau.packetplane.bpf import abi
 from tests.control.admission_kit import existing, refusal
 from tests.control.watching_node import HERE, THERE, watching
-from tests.manifest_text import ours, service, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import ours, service, subnet, vpc
+from tests.timing.waiting import until
 
 POOL = "{service: {provider: {natSourceSubnet: default}}, endpointPool: {cidrs: [%s]}}"
 

@@ -14,10 +14,10 @@ from juneau.control.api.resources import Pod, Subnet
 from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.model import egress_destinations
 from juneau.testing.network import Network
-from tests import node_view
 from tests.control.cluster import Cluster, parse
 from tests.control.json_api import Client, JsonApi
-from tests.manifest_text import ours, pod, subnet, vpc
+from tests.manifests.manifest_text import ours, pod, subnet, vpc
+from tests.stand_ins import node_view
 
 FIRST, SECOND = IPv4Network("10.244.0.0/16"), IPv4Network("100.64.0.0/10")
 

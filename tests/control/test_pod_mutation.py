@@ -14,7 +14,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod, resolv_conf
 from juneau.control.api.resources import Container, Pod
 from juneau.model.addressing import InstalledService, PodFile
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 
 NTP = InstalledService(
     "ntp", 3, PodFile("/etc/chrony/chrony.conf", "server {address} iburst\n# it's {fast}\n")

@@ -8,7 +8,7 @@ from juneau.control.store import cached_objects, paths
 from juneau.control.store.client import read
 from tests.control.cluster import parse
 from tests.control.json_api import Client, JsonApi
-from tests.manifest_text import subnet
+from tests.manifests.manifest_text import subnet
 
 
 class World(JsonApi):

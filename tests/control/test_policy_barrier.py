@@ -21,11 +21,11 @@ from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi
-from tests.cluster_policies import ALL_PODS, egress, resource
 from tests.control.cluster import Cluster, parse
 from tests.control.faulty_proxy import FaultyProxy
-from tests.manifest_text import subnet, vpc
-from tests.waiting import until
+from tests.manifests.cluster_policies import ALL_PODS, egress, resource
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import until
 
 KEY = res.Key("NetworkEndpoint", "new.eth0", "default")
 DENY = """

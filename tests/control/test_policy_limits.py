@@ -5,7 +5,7 @@ import pytest
 from juneau.control.api.admission.network_policy_limits import network_policy, within_limits
 from juneau.control.api.conversion.network_policy_size import NAMESPACE_POLICIES
 from juneau.control.api.graph.object_index import Objects
-from tests.large_policies import exceptions, nested_blocks, ports, resource, selectors
+from tests.manifests.large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 
 def refusals(new, old=None, others=()):

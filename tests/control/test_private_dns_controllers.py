@@ -17,7 +17,7 @@ from juneau.control.api.resources import (
 from tests.control.admission_kit import existing
 from tests.control.cluster import Cluster
 from tests.control.controller_manifests import GUEST, ONE_IP, ZONE, record
-from tests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
+from tests.manifests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 WEB = "{podSelector: {namespace: default, selector: {matchLabels: {app: web}}}}"
 NETWORK = (GUEST, subnet("a", "guest"), ZONE)

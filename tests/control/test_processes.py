@@ -15,9 +15,9 @@ from juneau import __version__
 from tests.control.installed import DEPLOY, Installed
 from tests.control.processes import Processes
 from tests.control.vpc_endpoint_example import DOCUMENT, DOCUMENT_ROUTES, is_part
-from tests.manifest_text import endpoint, ours, pod, subnet, vpc
-from tests.measurements import measure, measure_seconds
-from tests.waiting import wait_until
+from tests.harness.measurements import measure, measure_seconds
+from tests.manifests.manifest_text import endpoint, ours, pod, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 

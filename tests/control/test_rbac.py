@@ -27,7 +27,7 @@ from juneau.node.process.run import check_permissions
 from juneau.node.sync import name_barrier, view_builder, watch_scope
 from tests.control.controller_manifests import NETWORK_ENDPOINT
 from tests.control.installed import DEPLOY, Installed
-from tests.waiting import until, wait_until
+from tests.timing.waiting import until, wait_until
 
 pytestmark = pytest.mark.api
 

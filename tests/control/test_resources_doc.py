@@ -7,8 +7,8 @@ from pathlib import Path
 
 from juneau.control.api.resources import DNSRecord, RouteTable, TransitGatewayRouteTable, VpcEndpoint
 from tests.control.cluster import Cluster
-from tests.doc_blocks import block
-from tests.manifest_text import service
+from tests.docs.doc_blocks import block
+from tests.manifests.manifest_text import service
 
 PAGE = (Path(__file__).parents[2] / "docs/operate/networks.md").read_text()
 

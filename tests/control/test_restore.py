@@ -14,8 +14,8 @@ from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import AlreadyExists, Refused
 from tests.control.cluster import Cluster, node, parse
-from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import endpoint, ours, pod, service, subnet, vpc
+from tests.timing.waiting import until
 
 embedded = pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 

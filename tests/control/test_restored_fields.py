@@ -11,7 +11,7 @@ import pytest
 from juneau.control.api import resources as res
 from juneau.control.api.mutation.service_labels import PROXY_NAME
 from juneau.control.api.watch_selectors import VPC_LABEL
-from tests.manifest_text import endpoint, namespace, ours, plain_service, pod, service, subnet, vpc
+from tests.manifests.manifest_text import endpoint, namespace, ours, plain_service, pod, service, subnet, vpc
 
 J = res.ANNOTATION
 BLUE = vpc("blue", "{service: {internal: true}, endpointPool: {cidrs: [10.9.0.0/28]}}")

@@ -8,8 +8,8 @@ from juneau.control.api.resources import NetworkInterface, Pod
 from juneau.control.controllers import ipam
 from juneau.control.controllers.ipam import ReuseDelay
 from tests.control.cluster import Cluster, parse
-from tests.manifest_text import pod, subnet, vpc
-from tests.waiting import until
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.timing.waiting import until
 
 PINNED = "10.80.0.5"
 """The lowest free address, which an unpinned Pod would get."""

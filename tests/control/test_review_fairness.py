@@ -17,8 +17,8 @@ from juneau.control.webhooks.review import Reviewer
 from tests.control.cluster import Cluster, parse
 from tests.control.long_lists import NAMESPACE, having, with_list
 from tests.control.stale_webhooks import Webhooks
-from tests.counted_calls import counted_calls
-from tests.manifest_text import pod, service, subnet, vpc
+from tests.manifests.manifest_text import pod, service, subnet, vpc
+from tests.timing.counted_calls import counted_calls
 
 
 def body(**request: Any) -> bytes:

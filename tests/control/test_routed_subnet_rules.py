@@ -6,7 +6,7 @@ from juneau.control.api.resources import Subnet
 from juneau.control.store.interface import Refused
 from juneau.control.webhooks import ingress_warnings
 from tests.control.cluster import Cluster, node, parse
-from tests.manifest_text import namespace, ours, service, subnet, vpc
+from tests.manifests.manifest_text import namespace, ours, service, subnet, vpc
 
 RANGE = "100.80.0.0/17"
 PROVIDER = vpc("blue", "{service: {provider: {natSourceSubnet: blue}}}")

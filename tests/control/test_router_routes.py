@@ -8,8 +8,8 @@ from juneau.control.controllers.metrics import ControllerMetrics
 from juneau.model.addressing import InstalledService
 from juneau.services.dns.settings import DnsSettings
 from tests.control.cluster import Cluster, parse
-from tests.manifest_text import ROUTING, backends, ours, service, subnet, vpc
-from tests.scraped_metrics import total
+from tests.manifests.manifest_text import ROUTING, backends, ours, service, subnet, vpc
+from tests.node.observe.scraped_metrics import total
 
 SITE = "192.168.7.0/24"
 NAMED = "router: {namespace: default, name: vpn}"

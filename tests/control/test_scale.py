@@ -20,7 +20,7 @@ from juneau.control.api.resources import Resource, VpcEndpoint
 from juneau.node.base.python_gc_tuning import rare_collections
 from tests.control.cluster import Cluster, CountingStore
 from tests.control.controller_manifests import POOL
-from tests.manifest_text import backends, endpoint, subnet, vpc, with_ip
+from tests.manifests.manifest_text import backends, endpoint, subnet, vpc, with_ip
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from juneau.control.api.discovery import crds
 from juneau.control.api.resources import Node, RouteTable, Vpc
 from juneau.control.store.interface import Refused
 from tests.control.cluster import Cluster, parse
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 
 async def test_a_subnet_that_does_not_fit_into_route_tables_is_refused():

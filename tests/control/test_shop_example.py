@@ -14,8 +14,8 @@ from juneau.control.api.resources import NATGateway, Pod, RouteTable, Subnet
 from juneau.model.tenant_trust import Tenancy
 from tests.control.kubernetes_cluster import KubernetesCluster
 from tests.control.strict_tenancy import with_policy
-from tests.doc_blocks import ROOT, block
-from tests.waiting import until
+from tests.docs.doc_blocks import ROOT, block
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.api
 

@@ -9,7 +9,7 @@ from juneau.control.api.conversion.vpcs_and_services import vpc_of
 from juneau.control.api.manifest.exported_object_cleanup import as_written
 from juneau.control.api.resources import ObjectMeta, Vpc
 from tests.control import admission_kit as kit
-from tests.manifest_text import vpc
+from tests.manifests.manifest_text import vpc
 
 embedded = pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 

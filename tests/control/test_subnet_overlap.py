@@ -11,7 +11,7 @@ from juneau.control.api.resources import Node, Subnet
 from juneau.control.store.interface import Refused
 from juneau.model.tenant_trust import Tenancy
 from tests.control.cluster import Cluster, node, parse
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 OVERLAPS = {
     "10.244.7.0/24": "Pod range 10.244.0.0/16",

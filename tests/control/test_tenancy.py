@@ -24,10 +24,10 @@ from juneau.model.virtual_service_settings import ServerNotAllowed, read
 from juneau.services.dns.settings import DnsSettings
 from juneau.services.ntp.settings import NtpSettings
 from juneau.services.syslog.settings import SyslogSettings
-from tests import node_view
 from tests.control import admission_kit as kit
 from tests.control.cluster import Cluster, parse
-from tests.manifest_text import endpoint, namespace, plain_service, pod, service, subnet, vpc
+from tests.manifests.manifest_text import endpoint, namespace, plain_service, pod, service, subnet, vpc
+from tests.stand_ins import node_view
 
 SPEC = "{service: {consume: true}, endpointPool: {cidrs: [10.80.255.0/28]}%s}"
 OPEN, NARROW = vpc("blue", SPEC % ""), vpc("blue", SPEC % ", allowedNamespaces: {matchLabels: {team: blue}}")

@@ -18,10 +18,10 @@ from juneau.model.virtual_service_settings import ServerNotAllowed
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 from juneau.services.syslog.service import SyslogService
 from juneau.services.syslog.settings import SyslogSettings
-from tests import node_view
 from tests.control.cluster import SERVICES, Cluster
 from tests.control.strict_tenancy import ROOT, J, with_policy
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
+from tests.stand_ins import node_view
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

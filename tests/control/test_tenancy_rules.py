@@ -7,7 +7,7 @@ from juneau.control.api.resources import Endpoint, Key, Namespace, Service, Subn
 from juneau.model.tenant_trust import Tenancy
 from tests.control import admission_kit as kit
 from tests.control.strict_tenancy import J
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 STRICT = Tenancy(strict=True)
 SUBNET = f"{J}subnet"

@@ -10,9 +10,9 @@ from juneau.control.api import admission
 from juneau.control.api.cluster_settings import Installation
 from juneau.model.tenant_trust import Tenancy
 from tests.control.admission_kit import existing
-from tests.doc_blocks import ROOT
-from tests.helm_template import template
-from tests.manifest_text import vpc
+from tests.docs.doc_blocks import ROOT
+from tests.manifests.helm_template import template
+from tests.manifests.manifest_text import vpc
 
 pytestmark = pytest.mark.api  # they start no API server, but only that suite may need Helm
 

@@ -8,7 +8,7 @@ from juneau.control.api.resources import DNSZone, Namespace, NATGateway, Pod, Su
 from juneau.model.tenant_trust import Tenancy
 from tests.control.kubernetes_cluster import KubernetesCluster
 from tests.control.tenant_operator import Operator, guide
-from tests.manifest_text import ours, plain_service, pod
+from tests.manifests.manifest_text import ours, plain_service, pod
 
 pytestmark = pytest.mark.api
 

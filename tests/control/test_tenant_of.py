@@ -9,7 +9,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.graph.tenant_attribution import CLUSTER, tenant_of
 from juneau.control.api.resources import Key
 from tests.control.cluster import Cluster
-from tests.manifest_text import pod, service, subnet, vpc
+from tests.manifests.manifest_text import pod, service, subnet, vpc
 
 BLUE = Key("Vpc", "blue")
 

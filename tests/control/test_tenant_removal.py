@@ -6,7 +6,7 @@ from juneau.control.api.admission import Admission, Denied
 from juneau.control.api.resources import Key
 from tests.control.admission_kit import INSTALLATION, existing, parse
 from tests.control.tenant_chart import RELEASE
-from tests.manifest_text import namespace, ours, pod, service, subnet, vpc
+from tests.manifests.manifest_text import namespace, ours, pod, service, subnet, vpc
 
 VPC, SUBNET, NAMESPACE = Key("Vpc", "pr"), Key("Subnet", "pr"), Key("Namespace", "pr")
 SHARED = service("db", vpc="bank, juneau.loutres.me/shared-service-allowed-consumer-vpcs: 'x, pr'")

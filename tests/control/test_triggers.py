@@ -18,7 +18,7 @@ from juneau.control.store.interface import StoreError
 from tests.control.cluster import Cluster, node, parse
 from tests.control.controller_manifests import GATEWAY, attachment
 from tests.control.remote_store import RemoteStore
-from tests.manifest_text import backends, endpoint, namespace, ours, subnet, vpc, with_ip
+from tests.manifests.manifest_text import backends, endpoint, namespace, ours, subnet, vpc, with_ip
 
 _FLUX = {"kustomize.toolkit.fluxcd.io/name": "tenants"}
 """With this label, an object can be deleted while it is in use."""

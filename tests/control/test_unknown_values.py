@@ -17,7 +17,7 @@ from juneau.node.features.registry import KINDS
 from juneau.node.sync import view_builder
 from tests.control.cluster import Cluster
 from tests.control.stale_webhooks import Webhooks
-from tests.manifest_text import vpc
+from tests.manifests.manifest_text import vpc
 
 LATER = {"dst": "192.168.7.0/24", "via": {"type": "vpn", "vpn": "office"}}
 KNOWN = {"dst": "0.0.0.0/0", "via": {"type": "natGateway", "natGateway": "out"}}

@@ -7,7 +7,7 @@ import pytest
 from juneau.control.api.resources import Subnet
 from juneau.control.controllers import ipam
 from tests.control.cluster import Cluster
-from tests.manifest_text import ours, subnet, vpc
+from tests.manifests.manifest_text import ours, subnet, vpc
 
 
 @pytest.fixture

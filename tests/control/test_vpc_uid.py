@@ -5,7 +5,7 @@ import pytest
 from juneau.control.api.resources import RouteTable, Subnet, Vpc
 from juneau.control.store.interface import StoreError
 from tests.control.cluster import Cluster
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 
 @pytest.mark.parametrize("earlier", ["", "from-a-backup"])

@@ -37,9 +37,9 @@ from juneau.control.webhooks import certificate_rotation
 from juneau.control.webhooks.certificate_rotation import CertificateRotation
 from tests.control.json_api import Client, JsonApi
 from tests.control.stale_webhooks import Webhooks
-from tests.manifest_text import endpoint, pod, service, subnet, vpc
-from tests.scraped_metrics import total
-from tests.waiting import until
+from tests.manifests.manifest_text import endpoint, pod, service, subnet, vpc
+from tests.node.observe.scraped_metrics import total
+from tests.timing.waiting import until
 
 NAMESPACE = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {juneau.loutres.me/subnet: a}}\n"
 ALLOWED = {"allowed": True, "uid": "7", "patch": "", "patchType": ""}

@@ -10,8 +10,8 @@ import pytest
 
 from juneau.control import manifest_reader, yaml_reader
 from juneau.control.api.manifest.manifest_errors import ManifestError
-from tests.manifest_text import OURS, vpc
-from tests.manifest_variants import FORMS, SCALARS
+from tests.manifests.manifest_text import OURS, vpc
+from tests.manifests.manifest_variants import FORMS, SCALARS
 
 CONFIG = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"
 

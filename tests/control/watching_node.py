@@ -13,8 +13,8 @@ from juneau.control.api.watch_selectors import Selector
 from juneau.node.node import Node
 from juneau.node.sync import reconciler
 from tests.control.cluster import Cluster
-from tests.manifest_text import service
-from tests.waiting import until
+from tests.manifests.manifest_text import service
+from tests.timing.waiting import until
 
 HERE, THERE = 0, 1
 

@@ -14,8 +14,8 @@ import venv
 
 import pytest
 
-from tests.doc_blocks import LAB, ROOT, block
-from tests.install_line import JUNEAU, arguments_of_pip
+from tests.docs.doc_blocks import LAB, ROOT, block
+from tests.docs.install_line import JUNEAU, arguments_of_pip
 
 TUTORIAL = "docs/start/write-a-service.md"
 GUIDE = "docs/services/web-applications.md"

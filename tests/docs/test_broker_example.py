@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 
 def test_the_tests_of_the_broker_pass():

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.credential_proxy_package import GUIDE, SOURCE, install
-from tests.doc_blocks import LAB, ROOT, block
+from tests.docs.doc_blocks import LAB, ROOT, block
+from tests.programs.credential_proxy_package import GUIDE, SOURCE, install
 
 REFERENCE = ROOT / "docs/reference/credential-proxy.md"
 

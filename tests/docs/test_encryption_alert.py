@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 
 CLUSTERS = {
     # For each daemon that Prometheus reaches: its node, and its peers with a handshake. None is `disabled`.

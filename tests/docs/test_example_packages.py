@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 
 GUIDE = "docs/services/handlers.md"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import LAB, block
+from tests.docs.doc_blocks import LAB, block
 
 needs_kubectl = pytest.mark.skipif(
     not (shutil.which("kubectl") and shutil.which("systemd-socket-activate")),

@@ -12,7 +12,7 @@ from functools import cache
 import pytest
 
 from juneau.deprecated.modules import MOVED_MODULES
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 SOURCES = [path for path in sorted((ROOT / "juneau").rglob("*.py")) if "deprecated" not in path.parts]
 PAGES = [*(ROOT / name for name in ("README.md", "CONTRIBUTING.md")), *sorted((ROOT / "docs").rglob("*.md"))]

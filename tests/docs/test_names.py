@@ -7,7 +7,7 @@ from functools import cache
 
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain
 from juneau.services.load import own_services
-from tests.doc_blocks import ROOT, anchors
+from tests.docs.doc_blocks import ROOT, anchors
 
 PAGES = [ROOT / name for name in ("README.md", "SECURITY.md", "CONTRIBUTING.md", "bench/README.md")]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))

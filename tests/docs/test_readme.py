@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import ROOT, anchors, prose
+from tests.docs.doc_blocks import ROOT, anchors, prose
 
 PAGES = [
     *sorted(ROOT.glob("*.md")),

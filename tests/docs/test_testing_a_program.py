@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.doc_blocks import block
-from tests.install_line import install
+from tests.docs.doc_blocks import block
+from tests.docs.install_line import install
 
 PAGE = "docs/tools/test-a-program.md"
 

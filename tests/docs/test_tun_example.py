@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 
 
 @pytest.mark.root

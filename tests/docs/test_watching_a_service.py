@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import block
-from tests.install_line import install
+from tests.docs.doc_blocks import block
+from tests.docs.install_line import install
 
 PAGE = "docs/services/deploy.md"
 

@@ -10,8 +10,8 @@ import pytest
 
 from juneau.services import VpcService
 from juneau.testing.services import ServiceNetwork
-from tests.doc_blocks import ROOT, block
-from tests.install_line import install
+from tests.docs.doc_blocks import ROOT, block
+from tests.docs.install_line import install
 
 PAGE = "docs/services/web-applications.md"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from e2e.cluster.client import Client, made_by
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 _PACKAGE: Final = "argocd-cli=3.4.3"
 """Its program has all of Argo CD's parts."""

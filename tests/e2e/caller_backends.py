@@ -2,7 +2,7 @@
 
 import yaml
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import images
 
 IMAGE = "docker.io/library/servers:1"

@@ -5,11 +5,11 @@ import re
 
 import pytest
 
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e import external_server
 from tests.e2e.faults import plugin
 from tests.e2e.objects import ours, pod, service
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

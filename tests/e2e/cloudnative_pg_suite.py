@@ -11,11 +11,11 @@ import pytest
 import yaml
 
 from e2e.cluster.client import made_by
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e import greeting_service
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod, service
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

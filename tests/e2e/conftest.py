@@ -18,7 +18,7 @@ from e2e.cluster.cilium import CiliumCluster
 from e2e.cluster.client import LOGS, Client, made_by
 from e2e.cluster.cluster import Cluster
 from e2e.kind.cluster import KindCluster
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e import (
     earlier_release,
     greeting_service,
@@ -30,7 +30,7 @@ from tests.e2e import (
     tenants,
 )
 from tests.e2e.doc_commands import follow
-from tests.waiting import wait_until_gone
+from tests.timing.waiting import wait_until_gone
 
 _PROJECT: Final = Path(__file__).parents[2]
 _LOGS: Final = LOGS / os.environ.get("PYTEST_XDIST_WORKER", "")

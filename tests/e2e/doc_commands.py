@@ -12,7 +12,7 @@ from typing import Any, Final
 import yaml
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import ROOT, block, page_of_install
+from tests.docs.doc_blocks import ROOT, block, page_of_install
 from tests.e2e import greeting_service
 
 _PAGE: Final = "docs/operate/install.md"

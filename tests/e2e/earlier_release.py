@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e.objects import ours
 
 EARLIER: Final = "5780d6056e958dcc76e39db8c56a6c919b456a5b"

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from e2e.cluster.client import Client, Host
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 _NETWORK: Final = "198.51.100"
 ADDRESS: Final = f"{_NETWORK}.10"

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import images
 
 IMAGE: Final = "localhost/greeting:1"

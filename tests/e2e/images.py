@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from e2e.cluster.client import Client, prepare
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 PYTHON: Final = "docker.io/library/python:3"
 """The image of the manual's examples."""

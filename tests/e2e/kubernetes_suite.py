@@ -15,7 +15,7 @@ import pytest
 from e2e.cluster.client import Client
 from tests.e2e import images
 from tests.e2e.objects import Object, ours
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 PROCESSES: Final = 6
 STAND_INS: Final = ("/agnhost:", "/busybox:", "/glibc-dns-testing:", "/nginx:", "/pause:")

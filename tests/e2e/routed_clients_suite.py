@@ -17,8 +17,8 @@ from bench.peers.process import installed, serving
 from e2e.cluster.client import made_by
 from e2e.control_plane import ControlPlane
 from tests.lab.routed_nodes import DB, PORT, routed_nodes, service_objects, set_endpoint, set_ports
-from tests.self_signed import certificate
-from tests.waiting import wait_until
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

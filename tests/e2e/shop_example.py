@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from e2e.cluster.client import prepare
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import external_server, images
 from tests.e2e.doc_commands import follow
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import ours, pod, service
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 NAMESPACE: Final = "tenants"
 BLUE, GREEN = TENANTS = ("blue", "green")

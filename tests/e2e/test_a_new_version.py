@@ -29,8 +29,8 @@ from tests.e2e.earlier_release import (
 )
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
-from tests.stored_data import by_name, lost
-from tests.waiting import wait_until, wait_until_gone
+from tests.manifests.stored_data import by_name, lost
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.EARLIER_RELEASE

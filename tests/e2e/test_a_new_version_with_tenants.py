@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import greeting_service, images, node_state
 from tests.e2e.doc_commands import follow
 from tests.e2e.earlier_release import (
@@ -21,7 +21,7 @@ from tests.e2e.earlier_release import (
 )
 from tests.e2e.objects import ours, pod
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.EARLIER_RELEASE

@@ -9,7 +9,7 @@ import pytest
 from tests.e2e import external_server, shop_example
 from tests.e2e.objects import ours, service
 from tests.e2e.shop_example import FIRST
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

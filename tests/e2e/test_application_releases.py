@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests import kept_connections, three_applications
 from tests.e2e import faults, greeting_service, images, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, run
-from tests.waiting import wait_until
+from tests.programs import kept_connections, three_applications
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.OWN_VALUES

@@ -6,11 +6,11 @@ import pytest
 import yaml
 
 from e2e.cluster.cluster import Cluster
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import argocd, node_state
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod, service
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 

@@ -25,7 +25,7 @@ from tests.e2e.tenants import (
     wait_reached,
     wait_ready,
 )
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

@@ -11,7 +11,7 @@ from e2e.cluster.client import Client
 from tests.e2e import faults, greeting_service
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod, service
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -13,9 +13,9 @@ from typing import Final
 import pytest
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e.objects import Object, ours, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import images
 from tests.e2e.doc_commands import follow
-from tests.helm_template import objects, template
-from tests.waiting import wait_until
+from tests.manifests.helm_template import objects, template
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

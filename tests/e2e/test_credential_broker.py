@@ -14,7 +14,7 @@ from e2e.cluster.client import Client
 from tests.e2e import external_server
 from tests.e2e.greeting_service import BROKER_ADDRESS, BROKER_SECRET
 from tests.e2e.objects import ours, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,7 +7,7 @@ import pytest
 from e2e.cluster.client import Client
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, ONLY_GREEN, address, juneau, run
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

@@ -11,12 +11,12 @@ from bench.peers.encrypted_nodes import kernel_has_wireguard, wireguard_go
 from juneau.node import CONTROL
 from juneau.node.linux.wireguard import Tunnel
 from juneau.packetplane import PlaneSettings
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.e2e import node_state, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.earlier_release import list_objects
 from tests.e2e.faults import plugin
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.faults import plugin
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

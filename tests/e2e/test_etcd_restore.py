@@ -6,7 +6,7 @@ from e2e.cluster.cluster import Cluster
 from tests.e2e.faults import plugin
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.tenants import BLUE, NAMESPACE, address, try_call, wait_reached, wait_ready
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,12 +7,12 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e import external_server
 from tests.e2e.faults import plugin
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.tenants import BLUE, NAMESPACE, juneau, run, wait_ready
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

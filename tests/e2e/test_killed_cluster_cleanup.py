@@ -10,7 +10,7 @@ import pytest
 
 from e2e.cluster import cgroups
 from e2e.cluster.client import Client
-from tests.waiting import wait_until_gone
+from tests.timing.waiting import wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

@@ -9,7 +9,7 @@ from tests.e2e import kubernetes_suite
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, NAMESPACE, address, try_call, wait_reached
 from tests.e2e.tenants import juneau as on_node
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

@@ -11,10 +11,10 @@ from zipfile import ZipFile
 import pytest
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e import faults
 from tests.e2e.faults import plugin
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -15,7 +15,7 @@ from e2e.cluster.client import Client
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, wait_reached, wait_ready
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

@@ -15,7 +15,7 @@ from e2e.cluster.client import Client, Host
 from tests.e2e.objects import Object, ours, pod, service
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, address, call, run, wait_reached, wait_ready
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

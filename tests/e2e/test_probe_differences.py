@@ -12,7 +12,7 @@ from tests.e2e.faults import plugin
 from tests.e2e.objects import Object, pod
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, CIDR, NAMESPACE
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

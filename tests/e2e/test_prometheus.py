@@ -10,11 +10,11 @@ import yaml
 
 from e2e.cluster.client import made_by
 from e2e.cluster.cluster import Cluster
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.e2e import shop_example
 from tests.e2e.faults import plugin
 from tests.e2e.objects import ours, pod, service
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -13,8 +13,8 @@ from e2e.cluster.client import Client
 from tests.e2e import faults, greeting_service, images, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod
-from tests.measurements import measure_seconds
-from tests.waiting import wait_until
+from tests.harness.measurements import measure_seconds
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

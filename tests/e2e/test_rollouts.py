@@ -9,7 +9,7 @@ import pytest
 from tests.e2e import traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -16,12 +16,12 @@ import pytest
 import yaml
 
 from e2e.cluster.client import Client
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import greeting_service, images
 from tests.e2e.doc_commands import follow
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, run
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.OWN_VALUES

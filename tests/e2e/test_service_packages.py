@@ -14,7 +14,7 @@ from tests.e2e import greeting_service, images
 from tests.e2e.doc_commands import follow
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, run
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.OWN_VALUES

@@ -11,7 +11,7 @@ from tests.e2e.greeting_service import COUNT_PORT, PORT, SAMPLE_PORT
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, try_calls, wait_reached, wait_ready
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.SHARED_VPCS

@@ -4,7 +4,7 @@ import pytest
 
 from tests.e2e import node_state
 from tests.e2e.doc_commands import follow
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 

@@ -11,7 +11,7 @@ from tests.e2e import faults, images, shop_example
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.STRICT_TENANCY

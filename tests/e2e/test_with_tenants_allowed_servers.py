@@ -6,7 +6,7 @@ import json
 import pytest
 
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.STRICT_TENANCY

@@ -9,7 +9,7 @@ import pytest
 from tests.e2e import caller_backends as backends
 from tests.e2e.objects import ours, pod
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 PHASE = Phase.STRICT_TENANCY

@@ -7,10 +7,10 @@ import pytest
 
 from juneau.control.api.conversion.storage_keys import key_of
 from juneau.control.api.resources import Vpc
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("strict_tenancy")]
 PHASE = Phase.STRICT_TENANCY

@@ -13,13 +13,13 @@ import yaml
 
 from juneau.control.api.conversion.storage_keys import key_of
 from juneau.control.api.resources import Vpc
-from tests.credential_proxy_package import GUIDE, SOURCE, install
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.e2e import faults, greeting_service, images, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until
+from tests.programs.credential_proxy_package import GUIDE, SOURCE, install
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.STRICT_TENANCY

@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.STRICT_TENANCY

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.e2e import external_server, images
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 PHASE = Phase.STRICT_TENANCY

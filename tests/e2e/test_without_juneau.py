@@ -10,7 +10,7 @@ from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod
 from tests.e2e.phases import Phase
 from tests.e2e.shards import SHARDS
-from tests.waiting import wait_until_gone
+from tests.timing.waiting import wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.REMOVAL

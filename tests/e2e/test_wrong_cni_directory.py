@@ -4,11 +4,11 @@ import subprocess
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e.earlier_release import wait_for_rollouts
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.OWN_VALUES

@@ -15,8 +15,8 @@ from typing import Final
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import Object, ours, pod, service
-from tests.measurements import measure
-from tests.waiting import wait_until
+from tests.harness.measurements import measure
+from tests.timing.waiting import wait_until
 
 NAMESPACE: Final = "traffic"
 _BACKENDS: Final = {"red": "red-server", "gold": "ordinary-server"}
@@ -96,7 +96,7 @@ def undisturbed(cluster: Client, say: Callable[[str], None], *, new_pods: bool) 
 @contextmanager
 def no_query_lost(cluster: Client, say: Callable[[str], None]) -> Iterator[None]:
     """Pods on both nodes send uncached DNS queries, over UDP and TCP: together 1,000 a second."""
-    program = (Path(__file__).parents[1] / "steady_queries.py").read_text()
+    program = (Path(__file__).parents[1] / "programs/steady_queries.py").read_text()
     command = "python3", "-c", program, "500", f"{NAMESPACE}.svc.cluster.local", "10.80.0.2:53"
     with running(cluster, "red", *command) as one, running(cluster, "gold-server", *command) as other:
         yield

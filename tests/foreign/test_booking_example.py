@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 
 from juneau.testing.network import Crash, Delay, LookupFailure, Loss, Network, Schedule
-from tests.busy_process import busy_process
+from tests.timing.busy_process import busy_process
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(Path(__file__).parents[2] / "examples/booking")

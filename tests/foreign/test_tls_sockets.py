@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from juneau.testing.network import Network
-from tests.self_signed import certificate
+from tests.stand_ins.self_signed import certificate
 
 
 @pytest.fixture(scope="module")

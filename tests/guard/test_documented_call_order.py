@@ -21,7 +21,7 @@ from juneau.node.workers.services.view_replica import ViewReplica
 from juneau.services import Registry, VirtualService
 from juneau.services.runtime.service_manager import ServiceManager
 from tests.services.service_fakes import FakeStack, subnet, view
-from tests.waiting import until
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.interpreted
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.histories.examples import CLUSTER_IP, DENY_INGRESS, Example
 from tests.histories.excuses import Excuse
 from tests.histories.flows import Flow

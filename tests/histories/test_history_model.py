@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.histories.examples import CLUSTER_IP, DENY_INGRESS, Example
 from tests.histories.model import addresses as at
 from tests.histories.model.paths import may_forward, paths

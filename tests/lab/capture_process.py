@@ -8,7 +8,7 @@ from pathlib import Path
 
 from juneau.netstack.wire import pcapng
 from tests.lab.labcli import LabCli
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 
 def start(shared: LabCli, file: Path, *options: str) -> subprocess.Popen[str]:

@@ -13,10 +13,10 @@ import yaml
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import open_map
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.labcli import read_if_there
 from tests.lab.services_lab import HERE
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 _OBJECTS = yaml.safe_load_all((ROOT / "deploy/node.yaml").read_text())
 [_DAEMON_SET] = (each for each in _OBJECTS if each["kind"] == "DaemonSet")

@@ -17,7 +17,7 @@ from juneau.control.api import generated_names
 from juneau.control.api import resources as res
 from juneau.node.observe import client
 from tests.lab.router_nodes import via_gateway, via_router
-from tests.waiting import WAIT_TIMEOUT_S, wait_until, wait_until_gone
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until, wait_until_gone
 
 PODS = {"a": "10.80.0.11", "b": "10.80.0.12", "c": "10.80.0.13"}
 EGRESS = "192.0.2.50"

@@ -36,8 +36,8 @@ from juneau.node.linux.netns import run_inside
 from juneau.node.observe import client
 from juneau.services.load import own_services
 from tests.lab.labcli import LabCli
-from tests.manifest_text import ours
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours
+from tests.timing.waiting import wait_until
 
 T = TypeVar("T")
 

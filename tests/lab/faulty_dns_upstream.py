@@ -16,7 +16,7 @@ import dns.message
 import dns.rcode
 import dns.rrset
 
-from tests.ports import same_port
+from tests.stand_ins.ports import same_port
 
 GOOD, FORGED = "192.0.2.1", "203.0.113.66"
 MANY = sorted(f"192.0.2.{n}" for n in range(1, 121))

@@ -20,8 +20,8 @@ from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.manifest_text import ours
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours
+from tests.timing.waiting import wait_until
 
 WAIT_TIMEOUT_S = 60
 NODE, ROUTER = str(NODE_ADDRESS), "203.0.113.254"

@@ -15,8 +15,8 @@ from juneau.lab.network import namespaces
 from tests.lab.gateway_lab import NARROW, PUBLIC, routes, world_with
 from tests.lab.gvisor_pod import PORT
 from tests.lab.labcli import NO_DNS_CACHE, TIMEOUT_S, pod
-from tests.manifest_text import ours
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

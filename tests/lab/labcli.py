@@ -19,7 +19,7 @@ from juneau.lab.state import StateDir, find, find_pod
 from juneau.node.linux import exec_in_pod, host_link
 from juneau.node.linux.netns import in_new_thread
 from tests.lab import fork_server
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 T = TypeVar("T")
 

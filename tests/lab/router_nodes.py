@@ -18,7 +18,7 @@ from bench.netns import VethEnd, add_veth
 from bench.peers.nodes import SERVER, three_nodes
 from juneau.control.api import resources as res
 from juneau.node.observe import client
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 SITE, HOST = "192.168.7.0/24", "192.168.7.10"
 CLUSTER_IP = "10.96.0.61"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from tests.manifest_text import ours, subnet, vpc
+from tests.manifests.manifest_text import ours, subnet, vpc
 
 POOL: Final = "{endpointPool: {cidrs: [10.90.0.0/28]}}"
 CONSUME: Final = "{service: {consume: true}}"

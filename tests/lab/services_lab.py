@@ -16,7 +16,7 @@ from juneau.lab.network import namespaces
 from tests.lab import proxy_peers
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 HERE = Path(__file__).parent
 DNS, ECHO, WEB = "10.80.0.2:53", "10.80.0.21:7200", "93.184.216.34"
@@ -105,7 +105,7 @@ def _client(lab, *arguments, name="a"):
 @contextmanager
 def no_query_lost(lab, *servers, rate=100, name="a", domain="example.com"):
     """Yields a dictionary, which has the figures of steady_queries.py afterwards."""
-    program = str(HERE.parent / "steady_queries.py")
+    program = str(HERE.parent / "programs/steady_queries.py")
     with _client(lab, program, str(rate), domain, *servers, name=name) as client:
         yield (found := {})
         found |= json.loads(client.communicate("\n", timeout=150)[0])

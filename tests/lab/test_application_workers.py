@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import kept_connections, three_applications
 from tests.lab.labcli import TWO_VPCS, pod
 from tests.lab.workers_lab import worker
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.programs import kept_connections, three_applications
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

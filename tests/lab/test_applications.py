@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import shop_chart
 from tests.lab.labcli import LabCli
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
-from tests.workload_text import manifest, pod_spec, workload
+from tests.manifests import shop_chart
+from tests.manifests.workload_text import manifest, pod_spec, workload
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.root
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

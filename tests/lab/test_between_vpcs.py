@@ -24,6 +24,7 @@ from juneau.control.api.resources import (
 from juneau.node.observe import client
 from juneau.packetplane.bpf.abi import ENDPOINT_MAP, EndpointKey
 from juneau.packetplane.maps import pinned_map_readers
+from tests.harness.measurements import measure_seconds
 from tests.lab.endpoint_lab import EndpointLab, endpoint
 from tests.lab.routes_lab import (
     BASE,
@@ -39,9 +40,8 @@ from tests.lab.routes_lab import (
     routes,
     service,
 )
-from tests.manifest_text import ours, subnet, vpc
-from tests.measurements import measure_seconds
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -20,7 +20,7 @@ from juneau.node.linux import exec_in_pod
 from juneau.services.framework import VirtualService
 from juneau.services.load import load_services
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.waiting import until
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
 

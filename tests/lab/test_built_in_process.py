@@ -16,10 +16,10 @@ from juneau.node.workers.daemon.built_in_lifecycle import WRITABLE_MAPS
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.dns_cache import LEASE_S
 from juneau.packetplane.maps.pinned_map_readers import open_map
+from tests.harness.measurements import effort, measure
 from tests.lab.labcli import pod, read_if_there
 from tests.lab.services_lab import DNS, ECHO, check_new_pod, no_connection_lost, no_query_lost, services_lab
-from tests.measurements import effort, measure
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

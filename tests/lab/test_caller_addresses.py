@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.lab.labcli import TIMEOUT_S, LabCli
-from tests.manifest_text import namespace
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import namespace
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from juneau.netstack.wire import pcapng
 from juneau.node.observe.client import get
 from tests.lab.capture_process import finish, packets, start
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -13,7 +13,7 @@ import pytest
 from e2e.cluster import cgroups, cleanup
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
 from tests.lab.workers_lab import SERVICES, begin, run
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 ROOT, CHECKOUT = Path("/sys/fs/cgroup"), Path(__file__).parents[2]
 pytestmark = [

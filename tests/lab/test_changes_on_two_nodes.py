@@ -15,8 +15,8 @@ from juneau.control.apply import apply
 from juneau.node.observe import client as control_socket
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import open_map
-from tests.refusing_nft import refuse
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.stand_ins.refusing_nft import refuse
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -10,12 +10,12 @@ import yaml
 
 from bench.peers.nameserver import node_nameserver
 from juneau.node.observe import client
-from tests.cluster_policies import egress, manifest
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.lab.gateway_lab import CLIENT, NARROW, PUBLIC, egress_manifests, world_with
 from tests.lab.labcli import pod
-from tests.manifest_text import ours, subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.cluster_policies import egress, manifest
+from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

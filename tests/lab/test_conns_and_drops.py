@@ -18,7 +18,7 @@ from juneau.lab.settings import lab_settings
 from juneau.node.observe.client import capture
 from juneau.services.load import load_services
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.waiting import until, wait_until
+from tests.timing.waiting import until, wait_until
 
 pytestmark = pytest.mark.root
 

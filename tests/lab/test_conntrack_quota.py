@@ -28,8 +28,8 @@ from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.maps.packet_dry_run import TracePacket
 from tests.lab.endpoint_lab import BACKEND_PORT, TIMEOUT_S, EndpointLab, pod, received, service
 from tests.lab.gateway_lab import PUBLIC, gateway, routes
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until, wait_until_gone
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -5,8 +5,8 @@ import pytest
 from juneau.node.flow_log import collector
 from juneau.node.process.denial_events import DenialEvents
 from tests.lab.endpoint_lab import EndpointLab, pod
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -17,10 +17,10 @@ from juneau.control import manifest_reader
 from juneau.control.apply import apply
 from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
+from tests.harness.measurements import effort, measure
 from tests.lab.labcli import LabCli, pod
-from tests.manifest_text import ours, service, subnet, vpc
-from tests.measurements import effort, measure
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, service, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -13,11 +13,11 @@ from bench.netns import within
 from bench.peers.process import installed, serving
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
+from tests.harness.measurements import effort, measure
 from tests.lab.dns_lab import dig, is_cached
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod, resident
-from tests.measurements import effort, measure
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreted]
 

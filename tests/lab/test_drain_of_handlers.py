@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.self_signed import certificate
-from tests.waiting import wait_until
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -27,10 +27,10 @@ from juneau.node.features.egress_addresses import vpc_tag
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import open_map
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.e2e.earlier_release import BEFORE_EGRESS_ADDRESSES, check_out
 from tests.lab.gateway_lab import exchange
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

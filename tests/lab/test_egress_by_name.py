@@ -21,8 +21,8 @@ from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.packetplane.bpf.maps import BpfMap, possible_cpus
 from juneau.packetplane.maps.name_grants import NameGrantMaps
 from tests.lab.gateway_lab import LISTED, METADATA, NODE, PUBLIC, UNLISTED, world_with
-from tests.manifest_text import ours
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

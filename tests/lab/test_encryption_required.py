@@ -22,7 +22,7 @@ from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import counters_of, open_map
 from tests.lab.encrypted_overlay import EGRESS, MASQUERADE, PODS, SECRET, WIREGUARD_PORT, overlay_in_mode
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -14,7 +14,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_KEY
 from tests.e2e import earlier_release
 from tests.lab.encrypted_overlay import MASQUERADE, PATHS, PODS, SECRET, check_echo, overlay_in_mode
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1200)]
 

@@ -15,7 +15,7 @@ import pytest
 from juneau.control.api.resources import ServiceNATAttachment
 from juneau.packetplane.types import HOST_NAT_SOURCE
 from tests.lab.endpoint_lab import EndpointLab, endpoint, pod, service
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

@@ -13,10 +13,10 @@ from socket import socket
 import pytest
 
 from juneau.control.api.resources import Pod, VpcEndpoint
+from tests.harness.measurements import measure_seconds
 from tests.lab.endpoint_lab import Connection, EndpointLab, endpoint, pod, received, service
-from tests.manifest_text import subnet, vpc
-from tests.measurements import measure_seconds
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.endpoint_lab import Connection, EndpointLab, endpoint, pod, service
-from tests.manifest_text import subnet, vpc
-from tests.scraped_metrics import scrape
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.node.observe.scraped_metrics import scrape
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

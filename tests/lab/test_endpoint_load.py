@@ -20,11 +20,11 @@ from pyroute2 import IPRoute
 from juneau.control.api.resources import EndpointSlice, ObjectMeta
 from juneau.control.api.resources.core import Endpoint, EndpointPort
 from juneau.control.apply import apply
+from tests.harness.measurements import effort, measure
 from tests.lab import endpoint_clients
 from tests.lab.endpoint_clients import Failure, Report
 from tests.lab.endpoint_lab import BACKEND_PORT, EndpointLab, endpoint, pod, service
-from tests.manifest_text import subnet, vpc
-from tests.measurements import effort, measure
+from tests.manifests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

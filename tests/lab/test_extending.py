@@ -7,10 +7,10 @@ import textwrap
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.manifest_text import ours
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.interpreted]
 

@@ -4,8 +4,8 @@ import pytest
 
 from juneau.node.observe import client
 from tests.lab.gateway_lab import LISTED, MANIFESTS, NODE, UNLISTED, gateway, world_with
-from tests.manifest_text import vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -19,7 +19,7 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import open_map
 from tests.lab.encrypted_overlay import WIREGUARD_PORT, overlay_in_mode
 from tests.lab.failing_daemon import STEPS
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from juneau.control.webhooks.review import Reviewer
 from juneau.lab.control_plane import LabStore
 from juneau.lab.kube.pod_service_emulation import LabAdmission
 from juneau.model.addressing import InstalledService
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 
 POD = manifest_reader.parse(pod("p", "a", spec="{containers: [{name: c, image: none}]}"))[0].resource
 TOO_EARLY = "need the address of service tally, and Subnet a has none yet"

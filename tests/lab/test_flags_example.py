@@ -6,13 +6,13 @@ import sys
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod
 from tests.lab.postgres_pod import database as database
-from tests.manifest_text import subnet, vpc
-from tests.scraped_metrics import scrape
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.node.observe.scraped_metrics import scrape
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -15,8 +15,8 @@ from juneau.base import log_levels
 from juneau.model.flow_reports import MAX_RECORDS
 from tests.lab.gateway_lab import CLIENT, PUBLIC, UNLISTED, egress_manifests, world_with
 from tests.lab.labcli import pod
-from tests.manifest_text import ours
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -13,7 +13,7 @@ from juneau.control.api.resources import Service, Vpc
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
 from tests.lab.endpoint_lab import EndpointLab, pod, service
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

@@ -10,9 +10,9 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 import yaml
 
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.lab.labcli import LabCli
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -12,7 +12,7 @@ from juneau.netstack.wire.checksum import checksum
 from tests.lab.gateway_lab import WAIT_TIMEOUT_S, GatewayLab
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -15,13 +15,13 @@ import pytest
 
 from juneau.node.process.node_lock import socket_path
 from juneau.packetplane.bpf import abi
+from tests.harness.measurements import effort, measure
 from tests.lab.daemon_containers import SERVING, Container, Node
 from tests.lab.labcli import pod
 from tests.lab.services_lab import DNS, ECHO, check_new_pod, no_connection_lost, no_query_lost, services_lab
-from tests.manifest_text import service
-from tests.measurements import effort, measure
-from tests.refusing_nft import refuse
-from tests.waiting import wait_until, wait_until_gone
+from tests.manifests.manifest_text import service
+from tests.stand_ins.refusing_nft import refuse
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

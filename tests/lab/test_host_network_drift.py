@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from juneau.node.workers.daemon import egress_rules
+from tests.harness.measurements import measure_seconds
 from tests.lab.labcli import TWO_VPCS, LabCli
 from tests.lab.probe_lab import ADDRESS, SERVE, SLEEP, call
-from tests.manifest_text import pod, subnet
-from tests.measurements import measure_seconds
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import pod, subnet
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -15,10 +15,10 @@ from statistics import quantiles
 import pytest
 
 from juneau.netstack.limits import MIB
+from tests.harness.measurements import effort, measure
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod, resident
 from tests.lab.worker_clients import DNS, QUERY
-from tests.measurements import effort, measure
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.measures]
 

@@ -15,9 +15,9 @@ from tests.lab import faulty_dns_upstream
 from tests.lab.capture_process import finish, packets, start
 from tests.lab.dns_lab import NAME, compiled, dig, is_cached, passed
 from tests.lab.labcli import LabCli, pod, read_if_there
-from tests.manifest_text import subnet, vpc
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

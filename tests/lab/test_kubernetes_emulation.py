@@ -20,8 +20,8 @@ from juneau.control.store.interface import Refused
 from juneau.lab.control_plane import keep_running
 from juneau.lab.kube.pod_service_emulation import RUNTIME_FINALIZER, EndpointSliceController, LabAdmission
 from juneau.lab.manifest_validation import check, installation
-from tests import node_view as node_cluster
-from tests.manifest_text import pod, service, subnet, vpc
+from tests.manifests.manifest_text import pod, service, subnet, vpc
+from tests.stand_ins import node_view as node_cluster
 
 
 class Objects:

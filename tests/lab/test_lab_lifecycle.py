@@ -17,7 +17,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.lab.labcli import JUNEAU, TIMEOUT_S, TWO_VPCS, LabCli, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -21,8 +21,8 @@ from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.features.health_check_ports import VPC_CONNECTIONS
 from juneau.node.observe import client
 from tests.lab.endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
-from tests.manifest_text import ours, subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

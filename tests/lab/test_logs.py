@@ -12,7 +12,7 @@ import pytest
 from juneau.base import log_levels
 from juneau.lab.log_reader import LogFile, of_worker, since, workers
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 TRACE = b"Traceback (most recent call last):\n  File x\n\nRuntimeError: on purpose\n"
 LOG = (

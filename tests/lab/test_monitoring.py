@@ -17,9 +17,9 @@ import pytest
 from juneau import __version__
 from tests.lab.browser import Browser, status_page
 from tests.lab.labcli import LabCli
-from tests.manifest_text import endpoint, pod, service, subnet, vpc
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import endpoint, pod, service, subnet, vpc
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

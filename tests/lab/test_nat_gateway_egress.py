@@ -12,6 +12,7 @@ import pytest
 
 from juneau.node.linux.host_link import GATEWAY_SOURCE
 from juneau.node.observe import client
+from tests.harness.measurements import measure_seconds
 from tests.lab.gateway_lab import (
     CLIENT,
     LISTED,
@@ -30,10 +31,9 @@ from tests.lab.gateway_lab import (
     world_with,
 )
 from tests.lab.labcli import pod
-from tests.manifest_text import vpc
-from tests.measurements import measure_seconds
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import vpc
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

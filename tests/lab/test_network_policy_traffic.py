@@ -11,8 +11,8 @@ import yaml
 from juneau.control.api.resources import NetworkPolicy, Pod, Service
 from juneau.node.observe import client
 from tests.lab.endpoint_lab import TIMEOUT_S, EndpointLab, pod, service
-from tests.manifest_text import subnet, vpc
-from tests.scraped_metrics import scrape, total
+from tests.manifests.manifest_text import subnet, vpc
+from tests.node.observe.scraped_metrics import scrape, total
 
 pytestmark = pytest.mark.root
 

@@ -14,8 +14,8 @@ import pytest
 from juneau.lab.network import namespaces
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import LabCli, pod, read_if_there
-from tests.manifest_text import ours, subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -16,9 +16,9 @@ from juneau.control.api.resources.core import BalancerAddress, BalancerStatus
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.node.observe import client
 from tests.lab.endpoint_lab import TIMEOUT_S, EndpointLab, pod, received, service
-from tests.manifest_text import ours, subnet, vpc
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -18,12 +18,12 @@ from subprocess import PIPE
 import pytest
 
 from juneau.node.observe import client
+from tests.harness.measurements import effort, measure
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import NO_DNS_CACHE
-from tests.large_objects import WORST, Place
-from tests.manifest_text import ours, pod, service, subnet, vpc
-from tests.measurements import effort, measure
-from tests.waiting import wait_until
+from tests.manifests.large_objects import WORST, Place
+from tests.manifests.manifest_text import ours, pod, service, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.measures]
 

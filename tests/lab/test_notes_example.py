@@ -17,10 +17,10 @@ import redis
 
 from juneau.services import load_service
 from juneau.testing.services import ServiceNetwork
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "notes"
 SERVICE = f"{EXAMPLE}/notes.py:Notes"

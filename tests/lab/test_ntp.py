@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from juneau.node.observe.client import get
+from tests.harness.measurements import measure
 from tests.lab.labcli import JUNEAU, LabCli
-from tests.manifest_text import pod, subnet, vpc
-from tests.measurements import measure
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -4,12 +4,12 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod
 from tests.lab.postgres_pod import database as database
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 EXAMPLE = ROOT / "examples/orders/orders.py"
 VPCS = [f"v{number:02}" for number in range(100)]

@@ -11,8 +11,8 @@ import pytest
 from juneau.node.sync import ingress_guard
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.other_bpf_programs import displace
-from tests.waiting import wait_until
+from tests.stand_ins.other_bpf_programs import displace
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

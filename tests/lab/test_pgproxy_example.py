@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bench.peers.postgres import find_programs
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.lab.isolated_host import isolated_host
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]

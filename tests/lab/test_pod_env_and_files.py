@@ -10,7 +10,7 @@ from juneau.control import manifest_reader
 from juneau.control.api.graph.object_index import Objects
 from juneau.lab.pods.env_and_files import InvalidReference, VolumeFile, expand
 from juneau.lab.pods.launch_plan import PodPlan, make_plan
-from tests.workload_text import manifest, pod_spec
+from tests.manifests.workload_text import manifest, pod_spec
 
 SOURCES = (
     manifest("ConfigMap", "c", data={"A": "1", "B": "$(A)"}, binaryData={"zero": "AA=="})

@@ -12,7 +12,7 @@ from juneau.control import manifest_reader
 from juneau.control.api.resources import Pod
 from juneau.lab.pods.env_and_files import InvalidReference
 from juneau.lab.pods.launch_plan import PodPlan, make_plan, netns_prefix
-from tests.manifest_text import pod
+from tests.manifests.manifest_text import pod
 
 
 def plan(document: str, lab: str = "t") -> PodPlan:

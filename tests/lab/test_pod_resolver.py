@@ -12,7 +12,7 @@ import pytest
 from juneau.linux import mounts, namespaces
 from juneau.node.linux.netns import in_new_thread
 from tests.lab.labcli import TWO_VPCS, LabCli
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

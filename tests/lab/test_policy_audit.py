@@ -6,7 +6,7 @@ import pytest
 
 from tests.lab.browser import Browser, status_page
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import egress_attempts as attempts
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import JUNEAU
-from tests.stand_in_internet import stand_ins
+from tests.programs import egress_attempts as attempts
+from tests.stand_ins.stand_in_internet import stand_ins
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -13,8 +13,8 @@ import pytest
 
 from tests.lab.labcli import TWO_VPCS, LabCli
 from tests.lab.probe_lab import ADDRESS, CALL, SERVE, SLEEP, call
-from tests.manifest_text import pod
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import pod
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -22,12 +22,12 @@ import yaml
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
+from tests.harness.measurements import effort, measure
 from tests.lab import proxy_peers
 from tests.lab.labcli import JUNEAU, NO_DNS_CACHE, LabCli, resident
-from tests.manifest_text import ours, pod, subnet, vpc
-from tests.measurements import effort, measure
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, pod, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -24,7 +24,7 @@ from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
 from tests.lab.isolated_host import IsolatedHost, isolated_host
 from tests.lab.labcli import pod
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
 pytestmark = pytest.mark.root
 

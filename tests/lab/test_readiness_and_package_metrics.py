@@ -10,8 +10,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
+from tests.harness.measurements import measure
 from tests.lab import faulty_dns_upstream
 from tests.lab.dns_lab import HERE, compiled
 from tests.lab.faulty_dns_upstream import FORGED, GOOD, MANY
 from tests.lab.labcli import LabCli
-from tests.manifest_text import service, subnet, vpc
-from tests.measurements import measure
+from tests.manifests.manifest_text import service, subnet, vpc
 
 pytestmark = pytest.mark.root
 

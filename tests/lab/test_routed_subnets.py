@@ -31,7 +31,7 @@ from tests.lab.routed_nodes import (
     set_ranges,
     set_service,
 )
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -11,7 +11,7 @@ from juneau.control.api import resources as res
 from juneau.model.routers import MAX_ROUTER_ENDPOINTS
 from tests.e2e.earlier_release import BEFORE_ROUTERS, check_out
 from tests.lab.router_nodes import ADDRESS, CLUSTER_IP, HOST, PEER, SITE, USUAL, router_nodes, via_router
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -22,8 +22,8 @@ from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
 from tests.lab.gateway_lab import egress_manifests
 from tests.lab.labcli import TWO_VPCS, LabCli
-from tests.manifest_text import namespace, subnet, vpc
-from tests.waiting import wait_until, wait_until_gone
+from tests.manifests.manifest_text import namespace, subnet, vpc
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

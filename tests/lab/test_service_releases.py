@@ -10,8 +10,8 @@ from tests.lab.daemon_containers import SERVING, Container, Node
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod
 from tests.lab.services_lab import no_query_lost
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

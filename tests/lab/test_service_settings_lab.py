@@ -13,11 +13,11 @@ import dns.message
 import dns.rrset
 import pytest
 
+from tests.harness.measurements import measure_seconds
 from tests.lab.isolated_host import IsolatedHost, isolated_host
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.manifest_text import subnet, vpc
-from tests.measurements import measure_seconds
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

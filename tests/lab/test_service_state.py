@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -13,8 +13,8 @@ from juneau.lab.settings import NODE_ADDRESS
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
 from tests.lab.endpoint_lab import EndpointLab, pod, received
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

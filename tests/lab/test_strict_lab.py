@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.manifest_text import service, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import service, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -22,10 +22,10 @@ import pytest
 
 from juneau.netstack.limits import MIB, Limits
 from juneau.netstack.tcp.settings import TcpSettings
+from tests.harness.measurements import effort, measure
 from tests.lab.isolated_host import IsolatedHost, isolated_host
 from tests.lab.labcli import TWO_VPCS, LabCli, pod, resident
-from tests.measurements import effort, measure
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -20,12 +20,12 @@ import pytest
 import yaml
 
 from juneau.node.observe.client import get
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
+from tests.harness.measurements import measure
 from tests.lab.labcli import JUNEAU, NO_DNS_CACHE, LabCli
-from tests.manifest_text import pod, subnet, vpc
-from tests.measurements import measure
-from tests.self_signed import certificate
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import pod, subnet, vpc
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -18,9 +18,9 @@ from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane.bpf import kernel_headers
+from tests.harness.measurements import measure
 from tests.lab.labcli import TWO_VPCS, LabCli, pod, resident
-from tests.measurements import measure
-from tests.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(300)]
 MINUTES = pytest.mark.soak

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
-from tests.scraped_metrics import scrape
-from tests.waiting import wait_until, wait_until_gone
+from tests.node.observe.scraped_metrics import scrape
+from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.root
 

@@ -17,8 +17,8 @@ from juneau.node.linux.netns import run_inside
 from tests.lab.gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import read_if_there
-from tests.refusing_nft import refuse
-from tests.waiting import until, wait_until
+from tests.stand_ins.refusing_nft import refuse
+from tests.timing.waiting import until, wait_until
 
 
 @pytest.mark.parametrize("is_open", [False, True])

@@ -28,7 +28,7 @@ from juneau.control.api.resources import (
 )
 from juneau.control.ipam_audit import audit
 from tests.lab.endpoint_lab import EndpointLab, endpoint, pod, service
-from tests.manifest_text import ours, subnet, vpc
+from tests.manifests.manifest_text import ours, subnet, vpc
 
 pytestmark = pytest.mark.root
 

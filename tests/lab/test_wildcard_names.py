@@ -6,8 +6,8 @@ import pytest
 
 from tests.lab.dns_lab import dig, is_cached
 from tests.lab.labcli import LabCli, pod
-from tests.manifest_text import ours, service, subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, service, subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

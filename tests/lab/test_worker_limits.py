@@ -10,8 +10,8 @@ import pytest
 
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
 from tests.lab.workers_lab import SERVICES, begin, run, worker
-from tests.scraped_metrics import scrape, total
-from tests.waiting import wait_until
+from tests.node.observe.scraped_metrics import scrape, total
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

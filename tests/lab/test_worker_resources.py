@@ -4,7 +4,7 @@ import pytest
 
 from tests.lab.labcli import TWO_VPCS, LabCli
 from tests.lab.workers_lab import PODS, SERVICES, begin, run
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -21,6 +21,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
+from tests.harness.measurements import effort, measure
 from tests.lab import labcli
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, pod
@@ -37,9 +38,8 @@ from tests.lab.workers_lab import (
     run,
     worker,
 )
-from tests.measurements import effort, measure
-from tests.ports import reserved_port
-from tests.waiting import wait_until
+from tests.stand_ins.ports import reserved_port
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

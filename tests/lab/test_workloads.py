@@ -12,8 +12,8 @@ from juneau.control.api import resources as res
 from juneau.control.apply import apply
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.kube import workload_controllers
-from tests.waiting import until
-from tests.workload_text import pod_spec, workload
+from tests.manifests.workload_text import pod_spec, workload
+from tests.timing.waiting import until
 
 ONCE = pod_spec(spec={"restartPolicy": "Never"})
 

@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from tests.harness.measurements import measure
 from tests.lab.labcli import LabCli, pod
-from tests.measurements import measure
 
 _HERE: Final = Path(__file__).parent
 CLIENTS: Final = str(_HERE / "worker_clients.py")

@@ -11,7 +11,7 @@ import pytest
 from juneau.local import relay
 from juneau.local.node import LocalNode
 from juneau.services import FunctionService, TcpLimits
-from tests.waiting import until
+from tests.timing.waiting import until
 
 DATA = random.Random(1).randbytes(1 << 20)
 

@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 SERVE = [sys.executable, "-P", "-m", "juneau.cli.main", "serve"]
 SERVICES = """

@@ -19,7 +19,7 @@ from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import NAME_LABEL, Direction, PolicyPod, PortName
 from juneau.packetplane.maps.policy import entries_of
-from tests.large_policies import exceptions, nested_blocks, ports, resource, selectors
+from tests.manifests.large_policies import exceptions, nested_blocks, ports, resource, selectors
 
 PODS, LOCAL = 64, 4
 ENTRIES, WORK, COMPARISONS = 2_048, 8_192, 16_384

@@ -49,8 +49,8 @@ from juneau.testing.packets import (
     udp,
     with_headers,
 )
-from tests.line_counter import LineCounter
 from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim
+from tests.timing.line_counter import LineCounter
 
 SERVER6, CLIENT6 = "2001:db8::1", "2001:db8::2"
 ME6, PEER6 = parse_ip(SERVER6), parse_ip(CLIENT6)

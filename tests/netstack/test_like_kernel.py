@@ -21,7 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 from juneau.netstack.aio.connection_data_pump import ConnectionDataPump
 from tests.netstack.transport_programs import TASK_STEPS, Buffered, Datagrams, Plain, Streams
 from tests.netstack.transport_worlds import CLIENT, SERVER, BareStacks, Hosts, Kernel, Service, Through
-from tests.self_signed import certificate
+from tests.stand_ins.self_signed import certificate
 
 OURS = {
     "stack-asyncio": partial(BareStacks, asyncio.SelectorEventLoop),

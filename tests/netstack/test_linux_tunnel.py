@@ -12,8 +12,8 @@ import pytest
 from juneau.netstack import tun
 from juneau.netstack.aio import open_stack, open_tun
 from juneau.netstack.types import Misuse
-from tests.own_namespace import new_namespace, sh
-from tests.waiting import until
+from tests.stand_ins.own_namespace import new_namespace, sh
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
 

@@ -18,7 +18,7 @@ from juneau.netstack.types import SECOND, Endpoint, Link, Misuse, TxPacket
 from juneau.netstack.udp import UdpSocket
 from juneau.netstack.wire import pcapng
 from juneau.testing.packets import echo, fragments, icmp, internet_checksum, ipv4, tcp, udp
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 from tests.netstack.ip_sim import CLIENT, ME, PEER, SERVER, Sim
 
 TO_US = {"src": CLIENT, "dst": SERVER}

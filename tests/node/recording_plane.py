@@ -9,7 +9,7 @@ from juneau.base.packet_event_counter import Counts
 from juneau.packetplane import PlaneSettings, RouteEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.reconciler import Reconciler
-from tests.null_plane import NullPlane
+from tests.stand_ins.null_plane import NullPlane
 
 
 class RecordingPlane(NullPlane):

@@ -29,12 +29,12 @@ from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.observe.health import Health
 from juneau.packetplane import Nic, PlaneError, RouteType, tc_filters
 from juneau.packetplane.bpf import abi
-from tests import plane_objects as objects
-from tests.measurements import effort, measure, measure_seconds
+from tests.harness.measurements import effort, measure, measure_seconds
 from tests.node.node_fakes import Three, nic, node_of, view_of
-from tests.plane_features import Features
-from tests.ports import reserved_port
-from tests.waiting import until
+from tests.stand_ins import plane_objects as objects
+from tests.stand_ins.plane_features import Features
+from tests.stand_ins.ports import reserved_port
+from tests.timing.waiting import until
 
 Maps = dict[str, DictMap]
 

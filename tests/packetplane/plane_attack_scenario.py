@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network
 
 from juneau.model.ids import TenantId
-from tests import plane_objects as objects
 from tests.packetplane.plane_endpoints import PORT, TARGET, echo
 from tests.packetplane.plane_harness import PlaneHarness, world
 from tests.packetplane.plane_raw_sockets import Packet, Wire, settle, wires
+from tests.stand_ins import plane_objects as objects
 
 VICTIM, ATTACKER, PROVIDER = TenantId(7, 70), TenantId(9, 90), TenantId(8, 80)
 ENDPOINT, UNUSED, CLUSTER_IP, NAT_SOURCE = "10.80.255.2", "10.80.255.9", "10.96.0.1", "10.80.0.200"

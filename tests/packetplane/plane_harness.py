@@ -19,9 +19,9 @@ from juneau.model.ids import Bound, Mac, ServiceSpec, TenantId, Vip
 from juneau.model.index import Named
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
-from tests import plane_objects as objects
-from tests.plane_features import Features
-from tests.plane_objects import GATEWAY_MAC as GATEWAY_MAC
+from tests.stand_ins import plane_objects as objects
+from tests.stand_ins.plane_features import Features
+from tests.stand_ins.plane_objects import GATEWAY_MAC as GATEWAY_MAC
 
 Result = subprocess.CompletedProcess[str]
 VIP_MAC = Mac("02:00:00:00:00:03")

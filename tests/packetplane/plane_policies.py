@@ -19,9 +19,9 @@ from juneau.model.netpol.cluster_policy import ClusterPolicy, NamespaceLabels
 from juneau.model.netpol.semantics import Policy
 from juneau.node.features.network_policies import Peer
 from juneau.packetplane.bpf import abi, prog_load
-from tests import plane_objects as objects
 from tests.packetplane.frames import ethernet, ipv4
 from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod
+from tests.stand_ins import plane_objects as objects
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10

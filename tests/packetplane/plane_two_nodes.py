@@ -14,8 +14,8 @@ from juneau.model import cluster as model
 from juneau.model.ids import TenantId
 from juneau.node.linux import underlay_firewall
 from juneau.packetplane import PlaneSettings
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import PlaneHarness, Pod, run, within, world
+from tests.stand_ins import plane_objects as objects
 
 _T = TypeVar("_T")
 

@@ -26,7 +26,6 @@ from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.abi_bandwidth import DIRECTIONS, KEY, LIMITED_VPC_BITS, NO_POD, Bucket
 from juneau.packetplane.maps.packet_dry_run import TracePacket
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import GATEWAY_MAC
 from tests.packetplane.plane_policies import (
     DENY_INGRESS,
@@ -39,7 +38,8 @@ from tests.packetplane.plane_policies import (
     transport,
 )
 from tests.packetplane.plane_two_nodes import ONE, PROVIDER, TWO, UPSTAIRS, cluster
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

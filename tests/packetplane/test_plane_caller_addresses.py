@@ -16,13 +16,13 @@ from juneau.packetplane.bpf import abi, abi_callers
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.callers import CallerMap
 from juneau.packetplane.maps.packet_dry_run import TracePacket
-from tests import plane_objects as objects
 from tests.packetplane.frames import ethernet, ipv4, udp
 from tests.packetplane.plane_endpoints import PORT, TARGET, ask, echo, flows, hello, running, say
 from tests.packetplane.plane_harness import GATEWAY_MAC
 from tests.packetplane.plane_prog_run import Counting, opening, silenced
 from tests.packetplane.plane_two_nodes import NAT_SOURCES, ONE, PROVIDER, TWO, cluster
-from tests.waiting import until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
 

@@ -8,9 +8,9 @@ import juneau.packetplane as old
 from bench.scale.fake_kernel import fake_kernel, new_plane
 from juneau.model.cluster import ClusterView, Machine, Pod
 from juneau.model.ids import Mac, Protocol, TenantId
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import GATEWAY_MAC, VIP_MAC, world
-from tests.plane_features import Features
+from tests.stand_ins import plane_objects as objects
+from tests.stand_ins.plane_features import Features
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
 

@@ -15,7 +15,7 @@ from tests.packetplane.plane_attack_scenario import ENDPOINT, NAT_SOURCE, TALK, 
 from tests.packetplane.plane_endpoints import PORT, TARGET, flows, running, say
 from tests.packetplane.plane_harness import GATEWAY_MAC
 from tests.packetplane.plane_raw_sockets import ACK, CWR, ECE, FIN, RST, SYN, Wire, icmp, settle, tcp
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -11,11 +11,11 @@ import pytest
 
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
-from tests import plane_objects as objects
 from tests.packetplane.plane_attack_scenario import ATTACKER, CLUSTER_IP, ENDPOINT, PROVIDER, Tenants, tenants
 from tests.packetplane.plane_endpoints import PORT, TARGET, hello, running, say, serving
 from tests.packetplane.plane_raw_sockets import ACK, RST, SYN, Wire, settle
-from tests.waiting import wait_until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

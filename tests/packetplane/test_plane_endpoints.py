@@ -14,10 +14,10 @@ from juneau.model.cluster import Subnet
 from juneau.model.ids import TenantId
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import pinned_map_readers
-from tests import plane_objects as objects
 from tests.packetplane.frames import ethernet, ipv4, udp
 from tests.packetplane.plane_endpoints import ASK, PORT, TARGET, ask, echo, flows, hello, running, say
 from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

@@ -17,9 +17,9 @@ from juneau.node.features import (
     subnets,
     vpc_endpoints,
 )
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import PlaneHarness, world
 from tests.packetplane.plane_policies import TCP, Policies, frame_to, new_port, send, transport
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

@@ -25,7 +25,7 @@ from juneau.packetplane.maps import pinned_map_readers
 from juneau.packetplane.plane import PacketPlane, cleanup
 from tests.packetplane.mini_tcp import MiniTcp
 from tests.packetplane.plane_harness import VIP_MAC, PlaneHarness, delete_pod, new_settings, run
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.root
 

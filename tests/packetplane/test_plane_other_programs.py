@@ -8,9 +8,9 @@ import pytest
 from juneau.model.ids import TenantId
 from juneau.packetplane import tc_filters
 from juneau.packetplane.bpf import tcx
-from tests.other_bpf_programs import add_filter, add_tcx, displace
 from tests.packetplane.plane_harness import run, world
-from tests.waiting import wait_until
+from tests.stand_ins.other_bpf_programs import add_filter, add_tcx, displace
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

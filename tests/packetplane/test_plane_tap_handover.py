@@ -12,7 +12,7 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.tap_handover import INHERITED, TapHandover
 from tests.packetplane.frames import udp
 from tests.packetplane.plane_raw_sockets import wires
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -18,7 +18,7 @@ from tests.packetplane.frames import ethernet, ipv4, udp
 from tests.packetplane.mini_tcp import MSS, MiniTcp
 from tests.packetplane.plane_harness import VIP_MAC, PlaneHarness, Pod, world
 from tests.packetplane.plane_two_vpcs import ONE, OTHER, TwoVpcs
-from tests.waiting import until
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
 

@@ -10,9 +10,9 @@ import pytest
 
 from juneau.model.cluster import Route
 from juneau.model.ids import TenantId
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import PlaneHarness, Pod, within, world
-from tests.waiting import wait_until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -13,7 +13,6 @@ from juneau.model import cluster as model
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
 from juneau.node.linux import node_port_rules
-from tests import plane_objects as objects
 from tests.packetplane.plane_endpoints import PORT, TARGET, ask, echo, hello
 from tests.packetplane.plane_two_nodes import (
     NAT_SOURCES,
@@ -24,6 +23,7 @@ from tests.packetplane.plane_two_nodes import (
     Cluster,
     cluster,
 )
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e.phases import Phase, is_vpcs_needed_after
 from tests.e2e.shards import FIRST_FILES
 

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from scripts import oci_archive, release
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 PACKAGE = "Package: libssl3\nArchitecture: all\nVersion: {}\n"
 

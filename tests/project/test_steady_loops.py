@@ -1,4 +1,4 @@
-"""A pause of the process does not let the timers of tests/steady_loops.py fire, wherever it happens."""
+"""Wherever the process pauses, the timers of tests/timing/steady_loops.py do not fire because of it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.steady_loops import SteadyAsyncio, SteadyUvloop
+from tests.timing.steady_loops import SteadyAsyncio, SteadyUvloop
 
 PAUSE_S = 0.15
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests import slow_sample, tiers
+from tests.harness import slow_sample, tiers
 
 ROOT = Path(__file__).parents[2]
 

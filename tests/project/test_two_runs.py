@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from tests import two_runs
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
+from tests.harness import two_runs
 
 
 @pytest.mark.slow
@@ -31,7 +31,7 @@ def test_the_status_and_the_last_line_cover_both_runs(tmp_path, of_kit, of_other
     shutil.copy(two_runs.__file__, tmp_path / "tests")
 
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    command = [sys.executable, "-m", "tests.two_runs"]
+    command = [sys.executable, "-m", "tests.harness.two_runs"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
 
     assert done.returncode == status, done.stdout + done.stderr
@@ -45,7 +45,7 @@ def test_a_target_makes_two_runs_unless_it_has_arguments(target):
         output = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
         return output.splitlines()[-1]
 
-    assert " -m tests.two_runs " in last_command()
-    assert " -m tests.two_runs --part=tools " in last_command("PART=tools")
+    assert " -m tests.harness.two_runs " in last_command()
+    assert " -m tests.harness.two_runs --part=tools " in last_command("PART=tools")
     assert " -m pytest --part=services " in last_command("PART=services")
     assert re.search(r" -m pytest .* -x tests/cli$", last_command("ARGS=-x tests/cli"))

@@ -6,7 +6,7 @@ import tomllib
 from pathlib import Path
 
 from juneau import __version__
-from tests import credential_proxy_package
+from tests.programs import credential_proxy_package
 
 ROOT = Path(__file__).parents[2]
 

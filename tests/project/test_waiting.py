@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.waiting import until, wait_until, wait_until_gone
+from tests.timing.waiting import until, wait_until, wait_until_gone
 
 
 def test_the_first_true_value_is_returned():

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from scripts.promises import commands, python_api, releases, schemas
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 RELEASES, RELEASE = "tests/promises/releases", "129327f"
 COPIED = ("juneau", "bpf", "deploy/chart", "deploy/tenant", "examples", "scripts/promises", RELEASES)

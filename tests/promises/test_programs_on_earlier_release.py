@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.e2e.earlier_release import check_out
 
 

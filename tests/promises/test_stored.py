@@ -18,7 +18,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.cni.container_records import Records
 from juneau.services.load import own_services
 from scripts.promises import releases
-from tests.stored_data import by_name, lost
+from tests.manifests.stored_data import by_name, lost
 
 RELEASES = Path(__file__).with_name("releases")
 INSTALLATION = Installation([service.claim for service in own_services()])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
-from tests.stand_in_internet import stand_ins
+from tests.stand_ins.stand_in_internet import stand_ins
 
 PAGE, UID, TIMEOUT_S = "docs/tools/run.md", 54_321, 200
 JUNEAU = [sys.executable, "-P", "-m", "juneau.cli.main"]

@@ -15,8 +15,8 @@ from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
 from juneau.run import trust
 from tests.run.run_machine import PYTHON, TIMEOUT_S, WITH_PYTHON
-from tests.stand_in_internet import HOSTS
-from tests.waiting import wait_until
+from tests.stand_ins.stand_in_internet import HOSTS
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

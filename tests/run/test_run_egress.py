@@ -11,7 +11,7 @@ import pytest
 from juneau.base.splice import splice
 from juneau.run import dns, egress
 from juneau.services.dns.message import Rcode
-from tests.waiting import until
+from tests.timing.waiting import until
 
 HOST = "11.1.0.1"
 OWN = ("10.0.0.5", "11.2.0.1")

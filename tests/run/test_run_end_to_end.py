@@ -7,7 +7,7 @@ import tempfile
 
 import pytest
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.run.run_machine import JUNEAU, TIMEOUT_S
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from juneau.model.denials import MAX_LINES
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.run.run_machine import PAGE, PYTHON, TIMEOUT_S, UID, WITH_PYTHON
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]

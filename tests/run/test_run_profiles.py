@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from juneau.linux.user import NOBODY
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.run.run_machine import PYTHON, UID, WITH_PYTHON, Caller
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.run.run_machine import TIMEOUT_S, UID
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

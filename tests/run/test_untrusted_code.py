@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from juneau.linux.user import NOBODY
-from tests import egress_attempts as attempts
-from tests.doc_blocks import ROOT, block
-from tests.measurements import measure_seconds
+from tests.docs.doc_blocks import ROOT, block
+from tests.harness.measurements import measure_seconds
+from tests.programs import egress_attempts as attempts
 from tests.run.run_machine import PAGE, PYTHON, TIMEOUT_S, UID, WITH_PYTHON, Caller
-from tests.stand_in_internet import ALLOWED, BARE, MORE, WHEEL
+from tests.stand_ins.stand_in_internet import ALLOWED, BARE, MORE, WHEEL
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 HERE = Path(__file__).parent

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import is_bound, unused_ports
-from tests.self_signed import certificate
 from tests.servers.server_table import HERE, ask
-from tests.waiting import wait_until
+from tests.stand_ins.ports import is_bound, unused_ports
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import wait_until
 
 
 @pytest.fixture(scope="session")

@@ -25,10 +25,10 @@ from juneau.services import PodIdentity, caller_middleware
 from juneau.services.caller_middleware import AsgiCallerMiddleware, WsgiCallerMiddleware, with_caller
 from juneau.services.load import load_service
 from juneau.testing.services import ServiceNetwork
-from tests.doc_blocks import block
-from tests.ports import reserved_port
+from tests.docs.doc_blocks import block
 from tests.servers.caller_apps import LOOPBACK_SPACE, plain_asgi, plain_wsgi
-from tests.waiting import WAIT_TIMEOUT_S, until, wait_until
+from tests.stand_ins.ports import reserved_port
+from tests.timing.waiting import WAIT_TIMEOUT_S, until, wait_until
 
 pytestmark = pytest.mark.slow
 

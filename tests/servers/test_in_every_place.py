@@ -11,8 +11,8 @@ import pytest
 from juneau.services import load_service
 from juneau.testing.services import ServiceNetwork
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.ports import unused_ports
 from tests.servers.server_table import HERE, ROWS, ask, reference
+from tests.stand_ins.ports import unused_ports
 
 PORT = 7000
 CLIENT = [sys.executable, str(HERE / "server_table.py")]

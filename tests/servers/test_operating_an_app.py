@@ -10,7 +10,7 @@ import pytest
 from juneau.services import VpcService, get_readiness, http_metrics
 from juneau.services.hosting.wsgi_output import Output
 from juneau.testing.services import ServiceNetwork
-from tests.three_applications import Aiohttp, Asgi, Wsgi
+from tests.programs.three_applications import Aiohttp, Asgi, Wsgi
 
 each_interface = pytest.mark.parametrize("service", [Asgi, Wsgi, Aiohttp])
 

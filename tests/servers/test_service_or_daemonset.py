@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.lab.labcli import TIMEOUT_S, LabCli, pod
-from tests.manifest_text import ours, subnet
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import ours, subnet
+from tests.timing.waiting import wait_until
 
 PAGE = "docs/services/existing-servers.md"
 EXAMPLE = ROOT / "examples/whoami"

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from juneau.services import load_service
 from juneau.services.hosting import vpc_threads, wsgi
 from juneau.testing.services import ServiceNetwork
-from tests.ports import is_bound, unused_ports
 from tests.servers.server_table import HERE
-from tests.waiting import wait_until
+from tests.stand_ins.ports import is_bound, unused_ports
+from tests.timing.waiting import wait_until
 
 OURS = """
 import asyncio, logging, sys, wsgi_probe

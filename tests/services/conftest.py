@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from juneau.services.hosting.loop import ServiceLoop
-from tests.steady_loops import SteadyAsyncio, SteadyUvloop
+from tests.timing.steady_loops import SteadyAsyncio, SteadyUvloop
 
 
 class AsyncioLoop(ServiceLoop, SteadyAsyncio):

@@ -202,12 +202,6 @@ class FakeStack:
         return transport
 
 
-async def settle(iterations: int = 20) -> None:
-    """Run the event loop until callbacks and tasks that are ready have finished."""
-    for _ in range(iterations):
-        await asyncio.sleep(0)
-
-
 def subnet(name: str, vpc: str, vni: int, cidr: str = "10.80.0.0/24", *, dns: bool = True) -> Subnet:
     net = IPv4Network(cidr)
     return Subnet(

@@ -15,7 +15,7 @@ from juneau.netstack.types import Link, TxPacket, parse_ip
 from juneau.services import Registry, ServiceHost, VirtualService
 from juneau.services.metrics import Labels
 from tests.services.service_fakes import FakeMaps, subnet, view
-from tests.steady_loops import micros_of
+from tests.timing.steady_loops import micros_of
 
 POD_IP = "10.80.0.10"
 

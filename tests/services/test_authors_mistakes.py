@@ -8,7 +8,7 @@ import pytest
 from juneau.services import LoadError, ServiceError, load_service, load_services
 from juneau.services.load import own_services
 from juneau.services.runtime.service_host import check
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 WITH_TYPOS = """
 import asyncio

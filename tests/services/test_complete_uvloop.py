@@ -19,7 +19,7 @@ from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.loop import new_loop
 from juneau.services.hosting.process import prepare
 from juneau.sockets.udp import PortTransport
-from tests.self_signed import certificate
+from tests.stand_ins.self_signed import certificate
 
 DATA = os.urandom(3_000_000)
 

@@ -10,7 +10,7 @@ import pytest
 from juneau.services import TcpLimits, VpcService, rate_limited_error_log
 from juneau.services.metrics import NO_TENANT
 from juneau.testing.services import ServiceNetwork
-from tests.three_applications import Aiohttp, Asgi, Wsgi
+from tests.programs.three_applications import Aiohttp, Asgi, Wsgi
 
 
 async def send_and_reset(host, data=b""):

@@ -10,7 +10,7 @@ from juneau.services.dns.message import build_query
 from juneau.services.dns.service import DnsService
 from juneau.testing.fuzz import check_tenants, fuzz, replay
 from juneau.testing.strategies import Receive, Send
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 WEB = "93.184.216.34"
 """A public address, as the proxy requires. No packet leaves the simulated network."""

@@ -11,13 +11,9 @@ import pytest
 from juneau.services import TcpLimits, UdpLimits, udp_handler_task_queue
 from juneau.services.tcp_handler_runner import ConnectionLimiter, StreamBinding
 from juneau.services.udp_handler_runner import DatagramBinding
+from tests.timing.waiting import settle
 
 CLIENT = "10.80.0.9", 40_000
-
-
-async def settle():
-    for _ in range(20):
-        await asyncio.sleep(0)
 
 
 async def wait_forever(*_):

@@ -11,7 +11,7 @@ from juneau.model.addressing import PodFile
 from juneau.model.ids import Mac
 from juneau.services import ServiceError, VirtualService, VpcService, members
 from juneau.testing.services import ServiceNetwork
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 LISTED = set(
     re.findall(

@@ -21,7 +21,7 @@ from juneau.services.syslog import forwarder as syslog_forwarder
 from juneau.services.syslog.settings import SyslogSettings
 from juneau.services.udp_handler_task_queue import Job, JobQueue, JobTimeout
 from juneau.testing.network import Network
-from tests.waiting import until
+from tests.timing.waiting import until
 
 iterations = st.integers(0, 3)
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from juneau.services import FunctionService, TcpLimits, VirtualService, load_service
-from tests.self_signed import certificate
 from tests.services.service_fakes import spec
 from tests.services.service_stacks import POD_IP, count, node
+from tests.stand_ins.self_signed import certificate
 
 HELLO = f"{Path(__file__).parents[2]}/examples/hello.py"
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"

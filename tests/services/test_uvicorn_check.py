@@ -16,7 +16,7 @@ import uvicorn
 from juneau.services.hosting import uvicorn_internals
 from juneau.services.hosting.uvicorn_internals.check import PROTECTIONS
 from juneau.services.hosting.uvicorn_internals.protections import H11_PROTOCOL, Protection
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.labcli import LabCli, pod
 
 PACKAGE = Path(uvicorn_internals.__file__).parent

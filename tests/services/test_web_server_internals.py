@@ -10,7 +10,7 @@ from aiohttp import web
 from juneau.services.hosting import web_servers
 from juneau.services.hosting.uvicorn_internals import connections
 from juneau.services.hosting.uvicorn_internals.server import ignore_signals
-from tests.waiting import until
+from tests.timing.waiting import until
 
 ADAPT = f"adapt juneau/services/hosting/uvicorn_internals to uvicorn {uvicorn.__version__}"
 

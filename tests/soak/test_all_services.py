@@ -23,10 +23,10 @@ from juneau.lab.pods.launch_plan import _netns_name
 from juneau.node.linux.netns import run_inside
 from juneau.node.observe.client import get
 from juneau.services.metrics import Histogram
+from tests.harness.measurements import measure
 from tests.lab.labcli import LabCli, resident
-from tests.manifest_text import pod, service, subnet, vpc
-from tests.measurements import measure
-from tests.scraped_metrics import scrape, total
+from tests.manifests.manifest_text import pod, service, subnet, vpc
+from tests.node.observe.scraped_metrics import scrape, total
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(1200)]
 

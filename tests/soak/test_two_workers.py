@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.measurements import effort, measure
+from tests.harness.measurements import effort, measure
 
 ROOT = Path(__file__).parents[2]
 from bench.load import program  # noqa: E402

@@ -14,11 +14,11 @@ from statistics import median
 import pytest
 
 from bench.peers import postgres
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod, resident
-from tests.manifest_text import subnet, vpc
-from tests.waiting import wait_until
+from tests.manifests.manifest_text import subnet, vpc
+from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(1800)]
 

@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
-from tests.measurements import measure
+from tests.harness.measurements import measure
 
 ROOT = Path(__file__).parents[2]
 from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli, resident  # noqa: E402
 from tests.lab.workers_lab import MAPS, PODS, SEND, SERVICES, TAP, begin, others_answer, run  # noqa: E402
-from tests.waiting import wait_until  # noqa: E402
+from tests.timing.waiting import wait_until  # noqa: E402
 
 pytestmark = [pytest.mark.soak, pytest.mark.root]
 

@@ -16,9 +16,9 @@ from juneau.services import VirtualService
 from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
 from juneau.tunnel import Resolver, through
-from tests.own_namespace import new_namespace
 from tests.sockets.drawn_socket_calls import Run, differences, draw
-from tests.steady_loops import SteadyAsyncio, SteadyUvloop
+from tests.stand_ins.own_namespace import new_namespace
+from tests.timing.steady_loops import SteadyAsyncio, SteadyUvloop
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 

@@ -8,7 +8,7 @@ import pytest
 
 from juneau.services import TcpLimits, VpcService, relay
 from juneau.testing.services import ServiceDefect, ServiceNetwork
-from tests.self_signed import tls_contexts
+from tests.stand_ins.self_signed import tls_contexts
 
 
 def service(handle, **members):

@@ -10,8 +10,8 @@ import pytest
 
 from juneau.services import ServiceError, VirtualService, VpcService
 from juneau.testing.services import ServiceNetwork
-from tests.doc_blocks import block
-from tests.self_signed import certificate
+from tests.docs.doc_blocks import block
+from tests.stand_ins.self_signed import certificate
 
 
 async def ask(name, port=7000, **options):

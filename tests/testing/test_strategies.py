@@ -15,7 +15,7 @@ from juneau.testing import packets, strategies
 from juneau.testing.machine import TwoStacks
 from juneau.testing.packets import to_wire
 from juneau.testing.strategies import Abort, Pause, Send, Shutdown
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 SERVER, PEER = "10.0.0.1", "10.0.0.2"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import Phase, settings
 
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 
 PAGES = ("services/test.md", "stack/testing.md")
 TEXT = "".join((Path(__file__).parents[2] / "docs" / page).read_text(encoding="utf-8") for page in PAGES)

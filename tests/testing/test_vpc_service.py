@@ -12,7 +12,7 @@ from juneau.netstack.types import Misuse
 from juneau.node.workers.settings import why_one_worker
 from juneau.services import VirtualService, VpcService
 from juneau.testing.services import ServiceNetwork
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 
 async def ask(name="counter"):

@@ -1,6 +1,6 @@
 """Every test here runs on asyncio's loop and on uvloop."""
 
-from tests.steady_loops import SteadyAsyncio, SteadyUvloop
+from tests.timing.steady_loops import SteadyAsyncio, SteadyUvloop
 
 
 def pytest_asyncio_loop_factories():

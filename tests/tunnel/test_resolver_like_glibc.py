@@ -13,9 +13,9 @@ import dns.rcode
 import pytest
 
 from juneau.tunnel import Resolver
-from tests.linked_stacks import two_stacks
-from tests.name_server import NameServer
-from tests.own_namespace import new_namespace
+from tests.stand_ins.linked_stacks import two_stacks
+from tests.stand_ins.name_server import NameServer
+from tests.stand_ins.own_namespace import new_namespace
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -23,10 +23,10 @@ from juneau.sockets.file_socket import FileSocket
 from juneau.sockets.kernel.file import READABLE
 from juneau.sockets.loop import when_ready
 from juneau.tunnel import Resolver, through
-from tests.linked_stacks import Datagrams, two_stacks
-from tests.name_server import NameServer
-from tests.self_signed import certificate
-from tests.waiting import until
+from tests.stand_ins.linked_stacks import Datagrams, two_stacks
+from tests.stand_ins.name_server import NameServer
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import until
 
 FAR = "10.0.0.2"
 ZONE = {

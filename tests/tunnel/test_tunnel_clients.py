@@ -17,10 +17,10 @@ from juneau.netstack.limits import Limits
 from juneau.tunnel import Resolver, through
 from juneau.tunnel.aiohttp import Connector
 from juneau.tunnel.httpx import Transport
-from tests.linked_stacks import queues, two_stacks
-from tests.name_server import NameServer
-from tests.self_signed import certificate
-from tests.waiting import until
+from tests.stand_ins.linked_stacks import queues, two_stacks
+from tests.stand_ins.name_server import NameServer
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import until
 
 SERVER = "10.0.0.2"
 ZONE = {

@@ -19,10 +19,10 @@ from pathlib import Path
 import pytest
 import websockets.asyncio.server
 
-from tests.name_server import NameServer
-from tests.own_namespace import new_namespace, sh
-from tests.self_signed import certificate
-from tests.waiting import until, wait_until
+from tests.stand_ins.name_server import NameServer
+from tests.stand_ins.own_namespace import new_namespace, sh
+from tests.stand_ins.self_signed import certificate
+from tests.timing.waiting import until, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

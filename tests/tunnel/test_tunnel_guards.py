@@ -11,8 +11,8 @@ import pytest
 from juneau.sockets.kernel.tcp_socket import MAX_BACKLOG
 from juneau.tunnel import Resolver, name_servers, through
 from juneau.tunnel.dns_messages import A, Question, build_query, encode_name, read_answer
-from tests.linked_stacks import two_stacks
-from tests.name_server import NameServer
+from tests.stand_ins.linked_stacks import two_stacks
+from tests.stand_ins.name_server import NameServer
 
 SERVER = "10.0.0.2"
 ZONE = {name: [f"{name} 999999 A 10.1.0.1"] for name in ("a.test", "b.test", "c.test")}

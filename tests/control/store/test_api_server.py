@@ -39,7 +39,7 @@ from juneau.control.store.interface import (
     UnknownPath,
 )
 from juneau.control.store.server import ApiServer
-from tests.steady_loops import SteadyAsyncio
+from tests.timing.steady_loops import SteadyAsyncio
 
 JUNEAU = "/apis/juneau.loutres.me/v1alpha1"
 PODS = "/api/v1/namespaces/red/pods"

@@ -22,9 +22,9 @@ from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.informer import Informer
 from juneau.linux import namespaces
 from juneau.node.linux.netns import in_new_thread
-from tests.measurements import effort, measure_seconds
-from tests.steady_loops import SteadyAsyncio
-from tests.waiting import until
+from tests.harness.measurements import effort, measure_seconds
+from tests.timing.steady_loops import SteadyAsyncio
+from tests.timing.waiting import until
 
 WAIT_TIMEOUT_S = 80
 """Less than the 90 s after which a silent watch ends anyway."""

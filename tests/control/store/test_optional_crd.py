@@ -11,8 +11,8 @@ from juneau.control.store import informer
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.interface import Refused, UnknownPath
-from tests.cluster_policies import manifest
-from tests.waiting import until
+from tests.manifests.cluster_policies import manifest
+from tests.timing.waiting import until
 
 
 class Server:

@@ -15,7 +15,7 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import Limits
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, Micros, TxPacket, parse_ip
-from tests.steady_loops import micros_of
+from tests.timing.steady_loops import micros_of
 
 SERVER, CLIENT = "10.0.0.1", "10.0.0.2"
 LOOPBACK = socket.inet_ntoa((0x7F80_0000 + os.getpid()).to_bytes(4, "big"))

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from tests.netstack.aio.aio_backends import Backend, JuneauBackend, KernelBackend, Pair, Tls
-from tests.self_signed import certificate
-from tests.steady_loops import SteadyAsyncio, SteadyUvloop
+from tests.stand_ins.self_signed import certificate
+from tests.timing.steady_loops import SteadyAsyncio, SteadyUvloop
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:

@@ -6,8 +6,8 @@ import random
 import pytest
 
 from juneau.netstack.aio import delayed_reset
-from tests.linked_stacks import two_stacks
-from tests.waiting import until
+from tests.stand_ins.linked_stacks import two_stacks
+from tests.timing.waiting import until
 
 DATA = random.Random(1).randbytes(5_000_000)
 

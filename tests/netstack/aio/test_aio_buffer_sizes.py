@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.netstack.aio.aio_backends import Pair
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 async def test_one_connection_can_have_smaller_buffers() -> None:

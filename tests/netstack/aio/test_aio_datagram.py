@@ -11,7 +11,7 @@ import pytest
 
 from juneau.netstack.aio import datagram
 from tests.netstack.aio.aio_backends import CLIENT, SERVER, Backend, Pair
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 class Datagrams(asyncio.DatagramProtocol):

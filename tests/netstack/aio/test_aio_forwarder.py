@@ -11,8 +11,8 @@ from juneau.netstack.limits import Limits
 from juneau.netstack.types import Misuse, parse_ip
 from juneau.netstack.udp import UDP_OVERHEAD
 from juneau.testing import packets
-from tests.linked_stacks import Datagrams, two_stacks
-from tests.waiting import until
+from tests.stand_ins.linked_stacks import Datagrams, two_stacks
+from tests.timing.waiting import until
 
 FAR = ["192.0.2.9", "2001:db8::9"]
 ENDS = {"src": parse_ip("10.0.0.1"), "dst": parse_ip("192.0.2.9")}

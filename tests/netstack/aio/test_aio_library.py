@@ -21,8 +21,8 @@ from juneau.netstack.types import SECOND, Endpoint, Misuse, parse_ip
 from juneau.testing.clock import VirtualClock
 from juneau.testing.network import Network
 from juneau.tunnel import Resolver
-from tests.linked_stacks import Datagrams, two_stacks
-from tests.self_signed import certificate
+from tests.stand_ins.linked_stacks import Datagrams, two_stacks
+from tests.stand_ins.self_signed import certificate
 
 FAR = "10.0.0.2"
 DURATIONS = [

@@ -12,9 +12,9 @@ from juneau.netstack.aio import EmulatedLink, Impairment, open_stack
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import Misuse
 from juneau.testing import packets
-from tests.linked_stacks import Datagrams, queues, two_stacks
 from tests.netstack.aio import virtual_loop
-from tests.waiting import until
+from tests.stand_ins.linked_stacks import Datagrams, queues, two_stacks
+from tests.timing.waiting import until
 
 DATA = random.Random(1).randbytes(200_000)
 

@@ -11,8 +11,8 @@ import pytest
 from juneau.netstack.aio import open_stack, start_tls
 from juneau.netstack.types import Misuse
 from juneau.testing import packets
-from tests.linked_stacks import Datagrams, queues
-from tests.waiting import until
+from tests.stand_ins.linked_stacks import Datagrams, queues
+from tests.timing.waiting import until
 
 LOCAL = ["10.0.0.2", "fd00::2", "127.0.0.1", "127.9.9.9", "::1"]
 WHO = ContextVar("who", default="link")

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.netstack.aio.aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of, is_uvloop_kernel
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 async def within(awaitable: Any, seconds: float = 10) -> Any:

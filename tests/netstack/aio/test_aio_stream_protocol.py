@@ -9,15 +9,11 @@ import pytest
 
 from juneau.netstack.aio import streams
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader, StreamWriter
+from tests.timing.waiting import settle
 
 
 def fake_transport(**extra):
     return Mock(asyncio.Transport, get_extra_info=extra.get, is_closing=lambda: False)
-
-
-async def settle():
-    for _ in range(4):
-        await asyncio.sleep(0)
 
 
 async def drain_results(protocol_class, writer_class, events, has_reader):

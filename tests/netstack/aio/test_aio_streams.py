@@ -16,7 +16,7 @@ import pytest
 from juneau.netstack.aio.connection_data_pump import QUICK_US, READ_CHUNK
 from juneau.netstack.limits import Limits
 from tests.netstack.aio.aio_backends import SERVER, Backend, Pair, addr_of, is_reset
-from tests.waiting import until
+from tests.timing.waiting import until
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 TOTAL = 4 * 1024 * 1024

@@ -12,7 +12,7 @@ import pytest
 from juneau.netstack.aio import start_tls
 from juneau.netstack.limits import Limits
 from tests.netstack.aio.aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of
-from tests.waiting import until
+from tests.timing.waiting import until
 
 Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 NAME = {"server_hostname": "service.test"}

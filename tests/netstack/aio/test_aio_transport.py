@@ -20,7 +20,7 @@ from tests.netstack.aio.aio_backends import (
     is_reset,
     is_uvloop_kernel,
 )
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 async def within(awaitable: Any, seconds: float = 10) -> Any:

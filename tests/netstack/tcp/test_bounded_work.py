@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from juneau.netstack.tcp import TcpSettings
 from juneau.netstack.types import MILLISECOND
 from juneau.testing import packets
-from tests.example_counts import scaled
-from tests.line_counter import LineCounter
+from tests.harness.example_counts import scaled
 from tests.netstack.tcp.tcp_kit import MTU_1040, adjusted, established
+from tests.timing.line_counter import LineCounter
 
 SEGMENTS = 600
 """In flight when the attack begins, each sent on its own."""

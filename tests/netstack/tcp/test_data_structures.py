@@ -24,7 +24,7 @@ from juneau.netstack.tcp.timers import NEVER, TimerHeap
 from juneau.netstack.types import MILLISECOND, SECOND, FourTuple, Malformed
 from juneau.netstack.wire import tcp
 from juneau.testing import packets
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 STREAM = random.Random(1).randbytes(4_096)
 word = st.integers(0, 2**32 - 1)

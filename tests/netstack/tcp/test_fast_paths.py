@@ -14,7 +14,7 @@ from juneau.netstack.tcp import TcpSettings, table
 from juneau.netstack.tcp.receive_queue import ReceiveQueue
 from juneau.netstack.tcp.sender import Sender
 from juneau.netstack.types import MILLISECOND, SECOND, Link
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 from tests.netstack.tcp.tcp_kit import Pair, WireModel
 from tests.netstack.tcp.tcp_strategies import STREAM, links, options, wires
 

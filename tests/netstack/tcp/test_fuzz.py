@@ -15,7 +15,7 @@ from juneau.netstack.tcp.timers import NEVER
 from juneau.netstack.types import FourTuple
 from juneau.netstack.wire.icmp import IcmpErrorKind
 from juneau.testing import packets
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 from tests.netstack.tcp.tcp_kit import MTU_1040, OURS, Host, Link, Peer, adjusted
 
 near = st.one_of(st.integers(-3, 3), st.integers(-3_000, 3_000), st.integers(0, 2**32 - 1))

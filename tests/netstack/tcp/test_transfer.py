@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from juneau.netstack.limits import Limits
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 from tests.netstack.tcp.tcp_kit import Pair, WireModel
 from tests.netstack.tcp.tcp_strategies import STREAM, links, options, wires
 

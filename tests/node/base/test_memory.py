@@ -25,7 +25,7 @@ from juneau.node.base.python_gc_tuning import (
 from juneau.node.workers.memory_limit import POOL_SIZES
 from juneau.packetplane import tc_filters
 from tests.node.node_fakes import Three, node_of, view_of
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 class Loop:

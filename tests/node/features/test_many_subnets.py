@@ -31,7 +31,6 @@ from juneau.packetplane.plane import PacketPlane
 from juneau.services import BindError
 from juneau.services.runtime.desired_bindings import desired_bindings
 from juneau.testing import packets
-from tests import plane_objects as objects
 from tests.node.node_fakes import (
     GATEWAY,
     SERVICE,
@@ -46,7 +45,8 @@ from tests.node.node_fakes import (
     vip,
     writes,
 )
-from tests.plane_features import Features
+from tests.stand_ins import plane_objects as objects
+from tests.stand_ins.plane_features import Features
 
 CLUSTER_IP = IPv4Address("10.96.0.10")
 

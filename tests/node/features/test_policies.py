@@ -16,10 +16,10 @@ from juneau.node.features import network_policies
 from juneau.node.features.network_policies import Peer
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
-from tests import node_view
-from tests.large_policies import exceptions, resource
+from tests.manifests.large_policies import exceptions, resource
 from tests.node.features.policy_node import FROM_DB, VNI, node_with, peer, policy
 from tests.node.node_fakes import calls_of_changes, nic
+from tests.stand_ins import node_view
 
 WEB = nic(VNI, 10)
 

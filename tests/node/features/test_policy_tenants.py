@@ -26,10 +26,10 @@ from juneau.node.features.network_policies import Peer
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi, abi_policy
-from tests.large_policies import ports, resource
+from tests.manifests.large_policies import ports, resource
 from tests.node.node_fakes import entry, nic, view_of
 from tests.node.recording_plane import RecordingPlane
-from tests.waiting import until
+from tests.timing.waiting import until
 
 PLACES = {"ada": ("s0", TenantId(1, 2)), "bob": ("s1", TenantId(2, 3))}
 """By namespace. They are in the Vpcs a and b."""

@@ -22,7 +22,7 @@ from juneau.node.linux.host_network import HostNetwork
 from juneau.node.linux.netns import run_inside
 from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.packetplane import PlaneSettings
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 LINK = "jhtest"
 MTU = 1450

@@ -16,7 +16,7 @@ from juneau.model.wireguard_claims import Peer
 from juneau.node.linux import wireguard
 from juneau.node.linux.netns import run_inside
 from juneau.packetplane import PlaneError, PlaneSettings
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 
 class End:

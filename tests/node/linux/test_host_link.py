@@ -33,7 +33,7 @@ from tests.node.linux.host_link_topology import (
 )
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import world as world
-from tests.refusing_nft import refuse
+from tests.stand_ins.refusing_nft import refuse
 
 pytestmark = pytest.mark.root
 

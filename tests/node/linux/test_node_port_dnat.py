@@ -22,7 +22,7 @@ from juneau.node.linux.rule_keeper import RuleKeeper
 from tests.node.linux.host_link_topology import NODE, SERVER
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import world as world
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.root
 

@@ -14,7 +14,7 @@ from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import keeper as keeper
 from tests.node.linux.host_link_topology import network as network
 from tests.node.linux.host_link_topology import world as world
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.root
 

@@ -8,7 +8,7 @@ from pyroute2 import IPRoute
 
 from juneau.node.linux import host_link, probe_routes, routed_cidr_routes
 from juneau.node.linux.netns import run_inside
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.node.linux.routing_node import node as node
 from tests.node.linux.routing_node import shell
 

@@ -12,8 +12,8 @@ import pytest
 
 from juneau.control.http_connection_limits import CONNECTIONS
 from juneau.node.observe.control_socket import ControlSocket
-from tests.ports import reserved_port
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.stand_ins.ports import reserved_port
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from juneau.node.sync.reconciler import NodeReconciler, _NotYet
 from juneau.packetplane import Nic, ReturnPath
 from juneau.services import VirtualService, VpcService
 from juneau.testing import packets
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 from tests.node.recording_plane import RecordingPlane
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 class LaggingStore:

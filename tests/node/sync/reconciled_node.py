@@ -18,7 +18,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from tests.node.recording_plane import RecordingPlane
-from tests.waiting import until
+from tests.timing.waiting import until
 
 SLICE = """
 apiVersion: discovery.k8s.io/v1

@@ -16,9 +16,9 @@ from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.services.view_replica import ViewReplica
 from juneau.services.dns.service import DnsService
-from tests.manifest_text import ours, subnet, vpc
+from tests.manifests.manifest_text import ours, subnet, vpc
 from tests.node.sync.reconciled_node import ControlPlane
-from tests.waiting import until
+from tests.timing.waiting import until
 
 STRICT = Tenancy(strict=True)
 BOTH = "192.0.2.53:53\n192.168.7.0/24\n"

@@ -7,9 +7,9 @@ import pytest
 from juneau.control.api import resources as res
 from juneau.control.store.interface import Refused, StoreError
 from juneau.model.cluster import DnsZone, Service, Subnet, Vpc
-from tests.manifest_text import backends, endpoint, namespace, ours, service, with_ip
+from tests.manifests.manifest_text import backends, endpoint, namespace, ours, service, with_ip
 from tests.node.sync.lagging_node import run_ready_tasks, running
-from tests.waiting import until
+from tests.timing.waiting import until
 
 ZONE = ours("DNSZone", "blue", "{vpc: other, domain: blue.test}")
 RECORD = ours("DNSRecord", "db", "{zone: blue, name: db, sources: [{ip: 10.80.0.9}]}")

@@ -20,11 +20,11 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.cluster import DnsRecord, DnsZone
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
-from tests.manifest_text import endpoint, ours, pod, service, subnet, vpc
+from tests.manifests.manifest_text import endpoint, ours, pod, service, subnet, vpc
 from tests.node.endpoint_objects import ip
 from tests.node.recording_plane import RecordingPlane
 from tests.node.sync.reconciled_node import SLICE, ControlPlane, world
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 NODE = """
 apiVersion: v1

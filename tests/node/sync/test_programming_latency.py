@@ -11,7 +11,7 @@ from juneau.control.api.resources import EndpointSlice, Key, Service
 from juneau.node.observe.metrics import written
 from juneau.node.sync import programming_latency
 from juneau.node.sync.programming_latency import TRIGGER_TIME, TimedQueue
-from tests.scraped_metrics import total
+from tests.node.observe.scraped_metrics import total
 
 
 @pytest.fixture

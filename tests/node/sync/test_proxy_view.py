@@ -21,9 +21,9 @@ from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.proxy.errors import Failure, Reason
 from juneau.services.proxy.policy import check_address
 from juneau.services.proxy.settings import ProxySettings
-from tests.manifest_text import service, subnet, vpc
+from tests.manifests.manifest_text import service, subnet, vpc
 from tests.node.recording_plane import RecordingPlane
-from tests.waiting import until
+from tests.timing.waiting import until
 
 OBJECTS = (
     vpc("unused", "{endpointPool: {cidrs: [10.71.0.0/28]}}"),

@@ -1,9 +1,9 @@
 """A Pod waits for its NetworkPolicies, and its NetworkEndpoint says why."""
 
 from juneau.control.api import resources as res
-from tests.manifest_text import pod, subnet, vpc
+from tests.manifests.manifest_text import pod, subnet, vpc
 from tests.node.sync.reconciled_node import world
-from tests.waiting import until
+from tests.timing.waiting import until
 
 POLICY = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {ingress: [{}]}}"
 

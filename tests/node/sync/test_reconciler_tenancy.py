@@ -6,9 +6,9 @@ import pytest
 import yaml
 
 from juneau.control.api.resources import EndpointSlice
-from tests.manifest_text import service, subnet, vpc
+from tests.manifests.manifest_text import service, subnet, vpc
 from tests.node.sync.reconciled_node import SLICE, world
-from tests.waiting import until
+from tests.timing.waiting import until
 
 BLUE = "{service: {consume: true}%s}"
 TEAM = ", allowedNamespaces: {matchLabels: {team: blue}}"

@@ -15,9 +15,9 @@ from juneau.control.api import resources as res
 from juneau.control.store.interface import Refused
 from juneau.model.cluster import RouteTable, Subnet, Vpc
 from juneau.node.sync.reconciler import _NotYet
-from tests.manifest_text import ours, service, subnet, vpc
+from tests.manifests.manifest_text import ours, service, subnet, vpc
 from tests.node.sync.lagging_node import run_ready_tasks, running
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 def drawn_time_slices(seed):

@@ -15,7 +15,7 @@ from juneau.control.store.interface import Unavailable
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.daemon.worker_state import WorkerState
 from juneau.node.workers.settings import ServiceOptions, Shard
-from tests.waiting import until
+from tests.timing.waiting import until
 
 RUNS = WorkerState("note", "1.2", frozenset(["note"]), {}, Shard(), 0, True, "", (), {})
 REFUSED = "start note: no password"

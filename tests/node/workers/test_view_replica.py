@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 from juneau.node.change_impact import SUBNETS_AT_ONCE
 from juneau.node.workers.services.view_replica import ViewReplica
 from tests.node.node_fakes import view_of
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 async def test_a_small_change_overtakes_the_subnets_of_another_vpc():

@@ -10,7 +10,7 @@ import pytest
 
 from juneau.linux import namespaces
 from juneau.node.workers.daemon.child_process import ChildProcess
-from tests.waiting import until
+from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
 

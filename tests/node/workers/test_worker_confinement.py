@@ -22,7 +22,7 @@ from juneau.node.workers.services import sandbox
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import Registry
-from tests.null_plane import NullPlane
+from tests.stand_ins.null_plane import NullPlane
 
 MAC = Mac(bytes(6))
 CIDR = IPv4Network("10.80.0.0/24")

@@ -15,7 +15,7 @@ from juneau.node.workers import messages
 from juneau.node.workers.daemon import channel_to_worker as session_module
 from juneau.node.workers.daemon.channel_to_worker import CaptureSink, NoAnswer
 from tests.node.workers.worker_sessions import sessions
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 VIP = Vip(TenantId(7, 9), IPv4Address("10.80.0.20"), Mac("02:00:0a:50:00:14"))
 SPEC = ServiceSpec(1000, VIP.tenant, VirtualAddr(VIP.ip, 7100, Protocol.TCP), VIP.mac)

@@ -15,7 +15,7 @@ from juneau.model.cluster import ClusterView, Vpc
 from juneau.node.workers import messages
 from juneau.node.workers.daemon.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.daemon.service_process_handle import ProcessHandle
-from tests.measurements import measure
+from tests.harness.measurements import measure
 from tests.node.workers.worker_sessions import sessions
 
 

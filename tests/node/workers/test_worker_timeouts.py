@@ -19,7 +19,7 @@ from juneau.node.workers import cpu_aware_timeouts, heartbeat, messages
 from juneau.node.workers.daemon import service_process_handle
 from juneau.node.workers.daemon.service_process_handle import Connection, ProcessHandle
 from juneau.node.workers.worker_metrics import Resource, Usage
-from tests.waiting import WAIT_TIMEOUT_S, wait_until
+from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 
 @pytest.fixture

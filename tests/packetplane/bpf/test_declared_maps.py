@@ -8,7 +8,7 @@ import pytest
 
 from juneau.packetplane.bpf import compiled_program_format, compiler, declared_maps
 from juneau.packetplane.bpf.maps import MapInfo
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 SOURCE = """\
 struct large { __u32 words[500]; };

@@ -29,7 +29,7 @@ from juneau.packetplane.bpf import (
 )
 from juneau.packetplane.bpf.compiled_program_format import CompiledPrograms, Program
 from juneau.packetplane.bpf.maps import MapInfo
-from tests.waiting import WAIT_TIMEOUT_S
+from tests.timing.waiting import WAIT_TIMEOUT_S
 
 RETURN_0 = bytes.fromhex("b7000000000000009500000000000000")
 RETURN_NOTHING = bytes.fromhex("9500000000000000")

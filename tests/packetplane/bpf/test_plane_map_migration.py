@@ -16,9 +16,9 @@ from juneau.packetplane import (
 )
 from juneau.packetplane.bpf import abi, bpffs
 from juneau.packetplane.bpf.maps import BpfMap, MapInfo, map_info, possible_cpus
-from tests import plane_objects as objects
 from tests.packetplane.plane_endpoints import PORT, TARGET, echo, flows, hello, running, say
 from tests.packetplane.plane_harness import new_settings, world
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

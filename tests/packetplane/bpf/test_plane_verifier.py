@@ -13,7 +13,7 @@ import pytest
 from e2e.kernels import verifier
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import bpffs, btf, loader, prog_load
-from tests.measurements import measure
+from tests.harness.measurements import measure
 
 pytestmark = pytest.mark.root
 

@@ -25,10 +25,10 @@ from juneau.packetplane.bpf import abi, prog_load
 from juneau.packetplane.bpf.maps import BpfMap, MapInfo, create_map
 from juneau.packetplane.flows import expired_flow_gc
 from juneau.packetplane.maps import pinned_map_readers
-from tests import plane_objects as objects
-from tests.measurements import measure
+from tests.harness.measurements import measure
 from tests.packetplane.plane_harness import PYTHON, PlaneHarness, Pod, within, world
-from tests.waiting import wait_until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

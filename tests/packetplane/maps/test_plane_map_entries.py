@@ -13,8 +13,8 @@ from juneau.model.cluster import ClusterView
 from juneau.model.ids import Bound, Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
-from tests import plane_objects as objects
-from tests.plane_features import Features
+from tests.stand_ins import plane_objects as objects
+from tests.stand_ins.plane_features import Features
 
 POD_MAC, VIP_MAC = (Mac(bytes([2, 0, 0, 0, 0, n])) for n in (2, 3))
 ONE, OTHER = TenantId(7, 1), TenantId(8, 0x10001)

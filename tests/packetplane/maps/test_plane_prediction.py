@@ -11,9 +11,9 @@ import pytest
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.packet_dry_run import TracePacket
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import GATEWAY_MAC, PlaneHarness, Pod, world
 from tests.packetplane.plane_prog_run import Counting, opening, silenced
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

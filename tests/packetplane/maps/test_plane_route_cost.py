@@ -13,9 +13,9 @@ import pytest
 
 from juneau.model.ids import TenantId
 from juneau.node.linux.netns import run_inside
-from tests import plane_objects as objects
-from tests.measurements import effort, measure
+from tests.harness.measurements import effort, measure
 from tests.packetplane.plane_harness import Pod, world
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

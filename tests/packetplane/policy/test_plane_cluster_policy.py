@@ -29,8 +29,7 @@ from juneau.node.linux import node_port_rules
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.flows.denials import read_denials
-from tests import plane_objects as objects
-from tests.cluster_policies import (
+from tests.manifests.cluster_policies import (
     ALL_PODS,
     ANYWHERE,
     KUBE_DNS,
@@ -53,6 +52,7 @@ from tests.packetplane.plane_policies import (
     send,
     transport,
 )
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

@@ -13,11 +13,11 @@ import pytest
 
 from juneau.linux.namespaces import set_netns
 from juneau.packetplane.flows.denials import read_denials
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import Pod
 from tests.packetplane.plane_policies import DENY_INGRESS, UDP, Policies, frame_to, new_port, reset, transport
 from tests.packetplane.plane_two_nodes import ONE, TWO, cluster
-from tests.waiting import wait_until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -20,7 +20,6 @@ from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.flows import flow_counts
 from juneau.packetplane.flows.denials import read_denials
 from juneau.packetplane.maps.packet_dry_run import TracePacket
-from tests import plane_objects as objects
 from tests.packetplane.frames import ipv4
 from tests.packetplane.plane_harness import GATEWAY_MAC, VIP_MAC, PlaneHarness, Pod, world
 from tests.packetplane.plane_policies import (
@@ -41,7 +40,8 @@ from tests.packetplane.plane_policies import (
     send,
     transport,
 )
-from tests.waiting import wait_until
+from tests.stand_ins import plane_objects as objects
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 

@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from juneau.model.ids import TenantId
-from tests import plane_objects as objects
 from tests.packetplane.plane_harness import world
 from tests.packetplane.plane_policies import ACK, ICMP, SYN, TCP, UDP, Flow, Policies, reset
+from tests.stand_ins import plane_objects as objects
 
 pytestmark = pytest.mark.root
 

@@ -19,12 +19,12 @@ from juneau.packetplane import PlaneSettings, ReturnPath
 from juneau.packetplane.bpf import loader
 from juneau.services.dns import kernel_cache, resolver, service
 from juneau.services.dns.upstream_replies import build_upstream_query, parse_reply
-from tests.null_plane import NullPlane
 from tests.packetplane import plane_prog_run
 from tests.packetplane.frames import ethernet, ipv4
 from tests.packetplane.plane_harness import GATEWAY_MAC, world
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, VIEW, changed
 from tests.services.dns.upstream import reply_to
+from tests.stand_ins.null_plane import NullPlane
 
 CLIENT, SERVER = "10.80.0.10", "10.80.0.2"
 TENANTS = (ALPHA, BETA, BARE)

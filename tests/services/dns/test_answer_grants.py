@@ -19,12 +19,12 @@ from juneau.packetplane.bpf import abi, abi_name_grants
 from juneau.services.dns.answer_grants import GRACE_S, MAX_GRANTS, WRITES_PER_S
 from juneau.services.dns.forwarder import STALE_TTL
 from juneau.services.dns.settings import DnsSettings
-from tests.cluster_policies import egress, manifest
+from tests.manifests.cluster_policies import egress, manifest
 from tests.services.dns.dns_cluster import ALPHA, BETA, SUFFIX, service
 from tests.services.dns.grants_rig import ADDRESS, OTHER, WWW, Node, any_name
 from tests.services.dns.grants_rig import node as node
 from tests.services.dns.upstream import reply_to, upstream
-from tests.waiting import until
+from tests.timing.waiting import until
 
 NAMES = {
     WWW: True,

@@ -26,9 +26,9 @@ from juneau.services.dns import resolver as resolver_module
 from juneau.services.dns.resolver import Resolver
 from juneau.services.dns.service import DnsService
 from juneau.services.dns.settings import ResolverSettings
-from tests.null_plane import NullPlane
 from tests.services.dns.dns_changes import ITEMS, NAMES, WEB
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, VIEW, changed, rows
+from tests.stand_ins.null_plane import NullPlane
 
 TENANTS: Final = (ALPHA, BETA, BARE)
 QUERIES: Final = {

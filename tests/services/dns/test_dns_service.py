@@ -14,8 +14,8 @@ from juneau.model.ids import TenantId
 from juneau.netstack.types import parse_ip
 from juneau.services.dns.service import DnsService
 from tests.services.dns.upstream import reply_to, upstream
-from tests.services.service_fakes import settle
 from tests.services.service_stacks import count, node
+from tests.timing.waiting import settle
 
 DNS = "10.80.0.2"
 SERVICES = {

@@ -6,7 +6,7 @@ import dns.message
 import pytest
 
 from juneau.node.observe.metrics import written
-from tests.scraped_metrics import total
+from tests.node.observe.scraped_metrics import total
 from tests.services.dns.dns_cluster import ALPHA, BETA, VIEW, DnsCluster
 from tests.services.dns.upstream import reply_to, upstream
 

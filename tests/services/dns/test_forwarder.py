@@ -28,7 +28,7 @@ from juneau.services.dns.upstream_cache import MAX_BODY, CacheKey, ReplyCache, U
 from juneau.services.dns.upstream_replies import Reply, build_from_reply, matches, parse_reply, records_of
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, read, rows
 from tests.services.dns.upstream import reply_to, upstream
-from tests.waiting import until
+from tests.timing.waiting import until
 
 WWW = "www.example.com."
 SOA = "example.com. 600 SOA ns.example.com. root.example.com. 1 7200 1800 86400 30"

@@ -21,8 +21,8 @@ from juneau.services.dns.names import encode
 from juneau.services.dns.settings import DnsSettings, Upstream, parse_upstream
 from juneau.services.dns.upstream_health import MOST_PROBED, UpstreamHealth
 from juneau.services.runtime.per_subnet_settings import SettingsReader
-from tests.counted_calls import counted_calls
 from tests.services.dns.dns_cluster import ALPHA, SUFFIX, TCP, VIEW, DnsCluster, changed, service, subnet
+from tests.timing.counted_calls import counted_calls
 
 
 def headless(addresses: int, ports: int) -> DnsCluster:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from tests.services.dns.dns_cluster import DnsCluster, rows
 from tests.services.dns.upstream import reply_to, upstream
-from tests.waiting import WAIT_TIMEOUT_S, until
+from tests.timing.waiting import WAIT_TIMEOUT_S, until
 
 NAME = "www.example.test."
 TIMEOUT_S = 0.02

@@ -12,7 +12,7 @@ import dns.message
 import dns.rcode
 import dns.rrset
 
-from tests.ports import same_port
+from tests.stand_ins.ports import same_port
 
 
 class Upstream(asyncio.DatagramProtocol):

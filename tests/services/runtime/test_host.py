@@ -27,7 +27,8 @@ from juneau.services.dns.service import DnsService
 from juneau.services.framework import QuestionError
 from juneau.services.runtime.desired_bindings import ListenerId, StartBinding, StopBinding, reconcile
 from juneau.testing.services.node import new_worker
-from tests.services.service_fakes import MAC, FakeMaps, FakeStack, settle, spec, subnet, view
+from tests.services.service_fakes import MAC, FakeMaps, FakeStack, spec, subnet, view
+from tests.timing.waiting import settle
 
 A, B = subnet("a-net", "a", 100), subnet("b-net", "b", 200)
 

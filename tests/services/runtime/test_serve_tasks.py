@@ -13,7 +13,7 @@ from juneau.services import VirtualService
 from juneau.sockets.scoped_socket import ScopedSocket
 from tests.services.service_fakes import subnet, view
 from tests.services.service_stacks import node
-from tests.waiting import until
+from tests.timing.waiting import until
 
 
 class Program(VirtualService):

@@ -23,7 +23,7 @@ from juneau.services.syslog.receiver import PER_ITERATION
 from juneau.services.syslog.service import LINGER_S, SyslogService
 from juneau.services.syslog.settings import SyslogSettings
 from juneau.testing.services import ServiceNetwork
-from tests.self_signed import certificate
+from tests.stand_ins.self_signed import certificate
 
 FAST = {"messagesPerSecond": 10**6, "bytesPerSecond": 10**9}
 

@@ -28,7 +28,7 @@ from juneau.testing.fuzz.session import CUT
 from juneau.testing.strategies import Abort, Pause, Receive, ResumeReading, Send, Shutdown, StopReading
 from tests.testing.fuzz import fuzzed_servers as servers
 from tests.testing.fuzz.fuzzed_servers import BUGGY, CORRECT, streams, talk
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 A, B = Send(b"a=1\n"), Send(b"b=2\n")
 REPLY = Receive(4)

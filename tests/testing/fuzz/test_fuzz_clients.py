@@ -16,7 +16,7 @@ import pytest
 
 from juneau.testing.fuzz import BugsFound, CallFault, FuzzError, _prepare, fuzz, replay
 from juneau.testing.fuzz.clients import checks
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.testing.fuzz import fuzzed_clients as clients
 from tests.testing.fuzz.fuzzed_clients import calls_with, timed
 from tests.testing.fuzz.fuzzed_servers import answer, streams

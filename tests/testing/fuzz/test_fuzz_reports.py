@@ -21,7 +21,7 @@ from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.script import code_of
 from juneau.testing.fuzz.session import CUT
 from juneau.testing.strategies import Abort, Pause, Receive, Reconnect, Send, Shutdown, StartTls
-from tests.self_signed import certificate
+from tests.stand_ins.self_signed import certificate
 from tests.testing.fuzz import fuzzed_servers as servers
 
 

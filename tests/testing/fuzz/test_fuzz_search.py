@@ -28,9 +28,9 @@ from juneau.testing.fuzz.run import Case
 from juneau.testing.fuzz.search import Family
 from juneau.testing.fuzz.session import CUT, Session, cut, is_valid, messages
 from juneau.testing.strategies import Abort, Pause, Receive, Reconnect, Send, Shutdown, StartTls
-from tests.doc_blocks import ROOT
-from tests.example_counts import scaled
-from tests.self_signed import certificate
+from tests.docs.doc_blocks import ROOT
+from tests.harness.example_counts import scaled
+from tests.stand_ins.self_signed import certificate
 from tests.testing.fuzz import fuzzed_servers as servers
 from tests.testing.fuzz.fuzzed_servers import PORT, answer, blocking_talk, streams, talk
 

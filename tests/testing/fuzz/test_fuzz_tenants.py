@@ -21,7 +21,7 @@ from juneau.testing.fuzz.differences import lasting
 from juneau.testing.fuzz.interference.cases import beside_another_vpc
 from juneau.testing.fuzz.reproducers.assembly import attempt
 from juneau.testing.strategies import Receive, Send
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 from tests.testing.fuzz import fuzzed_tenants as services
 from tests.testing.fuzz.fuzzed_servers import PORT
 from tests.testing.fuzz.fuzzed_tenants import SET_AND_GET

@@ -13,7 +13,7 @@ from juneau.testing.fuzz import BugsFound, OtherVpc, _prepare, check_tenants, re
 from juneau.testing.fuzz.interference.cases import beside_another_vpc
 from tests.testing.fuzz.fuzzed_servers import PORT
 from tests.testing.fuzz.fuzzed_tenants import SET_AND_GET, SHARED, Lines
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 DATABASE = "database", 6379

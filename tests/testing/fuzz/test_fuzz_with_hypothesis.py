@@ -21,7 +21,7 @@ from juneau.testing.fuzz import BugsFound, FuzzError, ServerMachine, checks, fuz
 from juneau.testing.fuzz.session import CUT, messages
 from juneau.testing.network.patching.shims import outside_simulation
 from juneau.testing.strategies import Abort, Receive, Send, conversations
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 from tests.testing.fuzz import fuzzed_servers as servers
 from tests.testing.fuzz.fuzzed_servers import BUGGY, answer, streams
 

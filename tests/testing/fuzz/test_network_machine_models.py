@@ -13,9 +13,9 @@ import pytest
 from hypothesis import strategies as st
 
 from juneau.testing.fuzz import NetworkMachine, rule
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 from tests.testing.fuzz.models import smallest_failure
-from tests.waiting import wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 GUIDE = "docs/tools/fuzz-with-hypothesis.md"

@@ -22,7 +22,7 @@ from juneau.testing.network import (
     Schedule,
     fault_schedules,
 )
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 A, B = "10.0.0.1", "10.0.0.2"
 FIXED = settings(

@@ -16,7 +16,7 @@ import pytest
 from juneau.netstack.types import Misuse
 from juneau.netstack.wire import pcapng
 from juneau.testing.network import Network
-from tests.doc_blocks import block
+from tests.docs.doc_blocks import block
 
 BODY = bytes(range(256)) * 1024  # 256 KiB
 

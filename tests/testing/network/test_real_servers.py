@@ -22,11 +22,11 @@ import redis.asyncio
 from juneau.netstack.types import Misuse
 from juneau.testing.network import ClockStep, Crash, Deadlock, Network, Partition, RealServerError, Schedule
 from juneau.testing.network.real_servers.relay import Relay
-from tests.busy_process import busy_process
-from tests.doc_blocks import block
-from tests.ports import reserved_port
+from tests.docs.doc_blocks import block
+from tests.stand_ins.ports import reserved_port
 from tests.testing.network.own_loopback import own_loopback
-from tests.waiting import wait_until
+from tests.timing.busy_process import busy_process
+from tests.timing.waiting import wait_until
 
 LONG_S = 200
 """A limit in real time that only a defect reaches."""

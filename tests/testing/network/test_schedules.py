@@ -15,7 +15,7 @@ import juneau.testing.network
 from juneau.netstack.types import Misuse
 from juneau.netstack.wire import pcapng
 from juneau.testing.network import Crash, Delay, Loss, Network, Partition, Schedule, fault_schedules
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 NAMES = ["a", "b", "c"]
 FIXED = settings(

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from juneau.netstack.types import Misuse
 from juneau.testing.network import Loss, Network, Schedule, Split, fault_schedules
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 
 def reads(data, schedule, *, ipv6=False):

@@ -20,7 +20,7 @@ from juneau.netstack.types import Misuse
 from juneau.services import VirtualService
 from juneau.testing.network import Network
 from juneau.testing.services import ServiceNetwork
-from tests.example_counts import scaled
+from tests.harness.example_counts import scaled
 
 OPTIONS = sorted({*socket_options._FLAGS, *socket_options._NUMBERS, *socket_options._STRUCTS})
 NAME = ContextVar("name", default="unset")

@@ -1,4 +1,4 @@
-"""`python -m tests.two_runs OPTION…` runs pytest twice: on tests/testing, and on all other tests.
+"""`python -m tests.harness.two_runs OPTION…` runs pytest twice: on tests/testing, and on all other tests.
 
 Each worker of xdist imports all tests of its run. The fuzzer forks that heap for each case, and the test kit
 looks at each module whenever a network starts. So their tests are much faster in processes of their own.
@@ -37,7 +37,7 @@ def run_pytest(arguments):
     """Return the number of tests with each outcome. If pytest itself fails, that counts as an error."""
     with TemporaryDirectory() as folder:
         path = Path(folder, "counts.json")
-        plugin = ["-p", "tests.two_runs", f"--counts-file={path}"]
+        plugin = ["-p", "tests.harness.two_runs", f"--counts-file={path}"]
         status = subprocess.call([sys.executable, "-m", "pytest", *plugin, *arguments])
         counts = Counter(json.loads(path.read_text())) if path.exists() else Counter()
 

@@ -57,3 +57,9 @@ def _pauses(timeout_s: float, clock: Callable[[], float]) -> Iterator[float]:
 
 def _source(condition: Callable[[], object]) -> str:
     return inspect.getsource(condition).strip() if inspect.isfunction(condition) else repr(condition)
+
+
+async def settle(iterations: int = 20) -> None:
+    """Run the event loop until callbacks and tasks that are ready have finished."""
+    for _ in range(iterations):
+        await asyncio.sleep(0)

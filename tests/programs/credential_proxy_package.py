@@ -4,7 +4,7 @@ import shutil
 import sys
 import tomllib
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 SOURCE = ROOT / "packages/credential-proxy"
 GUIDE = "docs/operate/credential-proxy.md"

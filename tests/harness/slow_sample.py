@@ -1,16 +1,17 @@
 """The pytest plugin of `make test-slow-sample`, which leaves the tests in nightly.txt to the nightly run.
 
 What a test proves decides whether it may be listed there; see docs/decisions/0063-test-tiers.md. Names are
-those of tests/tiers.py.
+those of tests/harness/tiers.py.
 
-`python -m tests.slow_sample FILE` reads the durations of a run, and shows where the sample could save time.
+`python -m tests.harness.slow_sample FILE` reads the durations of a run, and shows where the sample could save
+time.
 """
 
 import sys
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from tests import tiers
+from tests.harness import tiers
 
 NIGHTLY = tiers.TESTS / "nightly.txt"
 SHOWN_CANDIDATES = 60
@@ -206,7 +207,7 @@ def sample_of(tests):
 def report(durations):
     """Yield the sample's time, and its longest functions that may run nightly instead.
 
-    `durations` has the lines of tests/durations.py.
+    `durations` has the lines of tests/harness/durations.py.
     """
     records = [line.split("\t", 2) for line in durations]
     sample = sample_of(test for _, _, test in records)

@@ -18,7 +18,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.doc_blocks import ROOT, block
+from tests.docs.doc_blocks import ROOT, block
 
 JUNEAU = "juneau-net"
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from tests.doc_blocks import ROOT
+from tests.docs.doc_blocks import ROOT
 
 
 def template(*options: str, chart: Path = ROOT / "deploy/chart") -> subprocess.CompletedProcess[str]:

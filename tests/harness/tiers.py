@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 MEASURED = TESTS / "slow.txt"
 
 SMOKE = {
@@ -110,7 +110,9 @@ def too_slow(durations):
 
 
 def pytest_addoption(parser):
-    parser.addoption("--tier", choices=["fast", "slow"], help="run only this tier; see tests/tiers.py")
+    parser.addoption(
+        "--tier", choices=["fast", "slow"], help="run only this tier; see tests/harness/tiers.py"
+    )
     parser.addoption("--part", choices=[*PARTS, "cluster"], help="run only the folders of this part")
     parser.addoption("--record-tiers", action="store_true", help="update tests/slow.txt from this run")
 

@@ -6,7 +6,7 @@ import re
 import secrets
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 LAB = f"docs-{secrets.token_hex(4)}"
 """A name for labs that no other process uses."""
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.manifest_text import subnet, vpc
+from tests.manifests.manifest_text import subnet, vpc
 
-CHART = Path(__file__).parent / "lab/shop"
-HELM = Path(__file__).parents[1] / "scripts/helm"
+CHART = Path(__file__).parents[1] / "lab/shop"
+HELM = Path(__file__).parents[2] / "scripts/helm"
 TENANTS = ("shop-blue", "shop-green")
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.control.api.resources import ANNOTATION, API_VERSION, SERVICE_NAME_LABEL
 from juneau.model.list_limits import CONSUMERS, DNS_UPSTREAMS, LIMITS, SERVICE_PORTS, SOURCE_RANGES
-from tests import large_policies
+from tests.manifests import large_policies
 
 Document: TypeAlias = dict[str, Any]
 

@@ -1,0 +1,1 @@
+"""Programs that several tests run in a Pod or as a service."""
