@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable
 from functools import lru_cache, partial
 from math import inf
-from typing import Any, Final, Self, cast
+from typing import Any, Final, Self
 
 from juneau.base.backoff import Backoff
 from juneau.model.settings_questions import NoVerdict, Question, Verdict, record
@@ -52,10 +52,10 @@ class Verdicts:
                     raise InvalidSettings(list(verdict.problems))
                 return cls(enabled=bool(verdict.enabled), verdict=verdict)
 
-            def named_servers(self) -> Iterable[tuple[str, str, int]]:
+            def named_servers(self) -> Iterable[tuple[str, str, int | None]]:
                 if self.verdict.error:
                     raise NoVerdict(self.verdict.error)
-                return cast("Iterable[tuple[str, str, int]]", self.verdict.servers)  # see `Verdict.servers`
+                return self.verdict.servers
 
         return RemoteSettings
 

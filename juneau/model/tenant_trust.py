@@ -16,7 +16,7 @@ class _Entry(NamedTuple):
     hosts: str | IPv4Network | IPv6Network
     port: int | None
 
-    def covers(self, host: str, port: int) -> bool:
+    def covers(self, host: str, port: int | None) -> bool:
         if self.port not in (None, port):
             return False
         if isinstance(self.hosts, str):
@@ -71,7 +71,7 @@ class Tenancy:
             flags.append("--allow-subnet-overlap")
         return flags + [f"--allowed-server={text}" for text in self.servers]
 
-    def allows(self, host: str, port: int) -> bool:
+    def allows(self, host: str, port: int | None) -> bool:
         return not self.strict or any(_entry(text).covers(host, port) for text in self.servers)
 
     def allows_range(self, cidr: IPv4Network) -> bool:

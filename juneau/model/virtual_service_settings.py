@@ -39,10 +39,11 @@ class ServiceSettings(SettingsPart):
     Vpc is long, it is parsed once, and not once for each Subnet.
     """
 
-    def named_servers(self) -> Iterable[tuple[str, str, int]]:
+    def named_servers(self) -> Iterable[tuple[str, str, int | None]]:
         """Return field, host and port of each server that these settings make the node connect to.
 
-        With `tenancy.strict`, the operator must have allowed each. Leave out the service's own defaults.
+        With `tenancy.strict`, the operator must have allowed each. Leave out the service's own defaults. If
+        the port is None, the operator must have allowed all ports of the host.
         """
         return ()
 
@@ -150,11 +151,15 @@ def _parse(
     # A list that is parsed alone does not say whether the service is enabled.
     is_checked = tenancy.strict and (found.enabled or model.independent_lists)
     refused = [
-        Problem(field, f"{host} at port {port} is not in the operator's list tenancy.allowedServers")
+        Problem(field, f"{_server(host, port)} is not in the operator's list tenancy.allowedServers")
         for field, host, port in (found.named_servers() if is_checked else ())
         if not tenancy.allows(host, port)
     ]
     return _Parsed(found, [], refused)
+
+
+def _server(host: str, port: int | None) -> str:
+    return f"{host} at any port" if port is None else f"{host} at port {port}"
 
 
 def _problems(error: ValidationError) -> Iterator[Problem]:
