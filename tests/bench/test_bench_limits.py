@@ -25,7 +25,9 @@ def test_the_worst_figure_decides():
 def test_each_limit_has_a_test_and_each_figure_a_limit():
     texts = [path.read_text() for path in TESTS.rglob("*.py") if path != Path(__file__)]
     measuring = [
-        text for text in texts if re.search(r"^from tests\.measurements import .*measure", text, re.MULTILINE)
+        text
+        for text in texts
+        if re.search(r"^from tests\.harness\.measurements import .*measure", text, re.MULTILINE)
     ]
     nodes = [node for text in measuring for node in ast.walk(ast.parse(text))]
     assert set(limits.LIMITS) <= {node.value for node in nodes if isinstance(node, ast.Constant)}

@@ -95,11 +95,12 @@ def test_the_report_names_the_longest_functions_that_may_leave_the_sample(short_
 @pytest.mark.slow
 def test_the_tiers_share_no_test_and_miss_none(tmp_path):
     folder = tmp_path / "tests"
-    folder.mkdir()
-    shutil.copy(tiers.__file__, folder)
+    (folder / "harness").mkdir(parents=True)
+    shutil.copy(tiers.__file__, folder / "harness")
     two = "def test_a(): pass\ndef test_b(): pass\n"
     files = {
-        "conftest.py": "import tiers\npytest_plugins = ['tiers']\ntiers.SMOKE = {'test_lab.py::test_a'}",
+        "conftest.py": "from harness import tiers\npytest_plugins = ['harness.tiers']\n"
+        "tiers.SMOKE = {'test_lab.py::test_a'}",
         "slow.txt": "test_unit.py::test_b\ntest_lab.py\ntest_browser.py\n",
         "test_unit.py": f"{two}import pytest\n@pytest.mark.slow\ndef test_c(): pass",
         "test_lab.py": two,

@@ -28,7 +28,8 @@ def test_the_status_and_the_last_line_cover_both_runs(tmp_path, of_kit, of_other
         path.parent.mkdir(parents=True)
         path.write_text(f"import os, sys\ndef test(): {body}\n")
     (tmp_path / "tests/__init__.py").touch()
-    shutil.copy(two_runs.__file__, tmp_path / "tests")
+    (tmp_path / "tests/harness").mkdir()
+    shutil.copy(two_runs.__file__, tmp_path / "tests/harness")
 
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     command = [sys.executable, "-m", "tests.harness.two_runs"]
