@@ -68,6 +68,15 @@ def test_each_page_is_in_an_index():
         assert pages - linked - {index} == set(), f"link them in {index}"
 
 
+def test_the_decisions_are_listed_by_their_titles():
+    folder = ROOT / "docs/decisions"
+    listed = re.findall(r"^- \[(.*)\]\((.*)\)$", (folder / "README.md").read_text(), re.M)
+    titles = [
+        (page.read_text().splitlines()[0].removeprefix("# "), page.name) for page in folder.glob("0*.md")
+    ]
+    assert sorted(listed) == sorted(titles), "give each decision one line in docs/decisions/README.md"
+
+
 def test_the_pages_that_messages_and_comments_name_exist():
     files = [*(ROOT / "juneau").rglob("*.py"), *(ROOT / "deploy").rglob("*.yaml"), ROOT / "Makefile"]
     links = {link for file in files for link in re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", file.read_text())}
