@@ -29,7 +29,7 @@ class BrokerSettings(ServiceSettings):
     """Whether the broker runs."""
 
 
-class Broker(VpcService):
+class Broker(VpcService, connects_to_pods=False):
     settings_class = BrokerSettings
     pod_env = {"BROKER_URL": "http://broker.juneau.{domain}"}
 
