@@ -10,7 +10,7 @@ belongs to, the scope of the first such code that uses it.
 
 A change must keep two rules. Data for a Pod never goes to the kernel, so calls that would pass on the
 descriptor are refused. And no call waits for the stack, because the event loop that would have to run the
-stack serves other VPCs too. docs/reference/services.md lists the differences from Linux.
+stack serves other VPCs too. docs/reference/service-sockets.md lists the differences from Linux.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ IN_A_SERVICE = {
     ("tcp", "bind", "ok", "EINVAL"),
     ("udp", "bind", "EINVAL", "ok"),
 }
-"""The differences in the `FIXED` programs. docs/reference/services.md lists them, and rarer ones."""
+"""The differences in the `FIXED` programs. docs/reference/service-sockets.md lists them, and rarer ones."""
 
 
 async def run_all(hosts, settle, contexts=None):
