@@ -154,7 +154,7 @@ class TestAsRoot:
             (["nowhere.py:handle", "--tcp", "80"], "no file"),
             (["nowhere", "--tcp", "80"], "no NAME in it"),
             (["json:loads"], "it takes (s), but a handler takes (reader, writer)"),
-            (["examples/greet.py:handle"], "needs a port"),
+            (["examples/caller.py:handle"], "needs a port"),
         ],
     )
     def test_serve_with_a_handler_that_cannot_be_loaded(self, args: list[str], cause: str):

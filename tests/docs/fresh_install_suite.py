@@ -73,9 +73,9 @@ def with_frameworks(of_guide):
 @pytest.mark.parametrize(
     ("verb", "options", "expected"),
     [
-        ("serve", "", "hello 10.80.0.10\n"),
+        ("serve", "", "hello 10.80.0.10 of VPC serve\n"),
         ("fuzz", "--budget 3s", ""),  # its exit status tells
-        pytest.param("run", "", "hello 11.80.0.250\n", marks=pytest.mark.root),
+        pytest.param("run", "", "hello 11.80.0.250, this is hello of run (2/2)\n", marks=pytest.mark.root),
     ],
 )
 def test_a_command_of_the_readme(bare, verb, options, expected, tmp_path):

@@ -24,7 +24,7 @@ def blocks(page: Path, language: str) -> list[str]:
 
 
 def test_the_readmes_service_is_the_example():
-    assert (ROOT / "examples/greet.py").read_text() in blocks(ROOT / "README.md", "python")
+    assert (ROOT / "examples/caller.py").read_text() in blocks(ROOT / "README.md", "python")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -44,7 +44,8 @@ def run(verb: str, options: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 def test_the_readmes_serve_command_answers():
     done = run("serve", "--local-port 0")
-    assert (done.returncode, done.stdout) == (0, "hello 10.80.0.10\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "hello 10.80.0.10 of VPC serve\n"), done.stderr
+    assert blocks(ROOT / "README.md", "text") == [done.stdout]
 
 
 @pytest.mark.root
@@ -52,7 +53,9 @@ def test_the_readmes_serve_command_answers():
 @pytest.mark.skipif(not shutil.which("bwrap"), reason="it needs bubblewrap")
 def test_the_readmes_run_command_answers():
     done = run("run", "")
-    assert (done.returncode, done.stdout) == (0, "hello 11.80.0.250\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "hello 11.80.0.250, this is hello of run (2/2)\n"), (
+        done.stderr
+    )
 
 
 @pytest.mark.slow
