@@ -5,12 +5,16 @@ view of the cluster. Otherwise all of these conditions must hold too:
 
 1. Its services have started wherever they work in the old process. A VPC in which both fail holds nothing
    back, or one broken tenant would block every upgrade. `service_starts` knows which starts a port needs.
-2. The package's Secret has not changed since the new process was launched.
-3. It passes a trial: for `TRIAL_S`, it does not exit, and the first condition stays true.
+2. When its trial begins, the package's Secret is still the one with which it was launched. A later change
+   starts another replacement.
+3. It passes a trial: for `TRIAL_S`, it does not exit, and the first condition stays true. A process that has
+   served before, and was only adopted by this supervisor, needs no trial.
 
 The same rules apply after a changed source file, a changed Secret, or the arrival of the egress rules. In an
-upgrade, the old process belongs to another daemon, and only the first and the last condition apply. The
-process of the built-in services passes a self-test instead of the trial: see `built_in_lifecycle`.
+upgrade, the old process belongs to another daemon, and only the first and the last condition apply.
+
+The process of the built-in services never has a trial. In an upgrade, it must pass a self-test of DNS
+instead: see `built_in_lifecycle`.
 
 Until then the old process goes on serving, without a time limit. Afterwards it drains: see `process_drain`.
 """
