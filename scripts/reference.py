@@ -1,4 +1,4 @@
-"""`python -m scripts.reference`: write the reference pages of docs/ from the models and the services."""
+"""`python -m scripts.reference`: write pages of docs/ from the models, the services and the docstrings."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from juneau.services import ServiceSettings, VirtualService
 from juneau.services.load import own_services
 from juneau.services.metrics import Family
 from juneau.testing.services import ServiceNetwork
+from scripts.api_reference import pages as api
 
 DOCS: Final = Path(__file__).parents[1] / "docs/reference"
+API: Final = DOCS.parent / "api"
 _NOTICE: Final = "<!-- Do not edit: `python -m scripts.reference` writes this page. -->"
 _IN_EVERY_STATUS: Final = ("conditions", "observedGeneration")
 _ONE_CODE: Final = re.compile(r".*\.([A-Z]+|\dxx)")
@@ -28,10 +30,9 @@ Schema: TypeAlias = dict[str, Any]
 
 
 def pages() -> dict[Path, str]:
-    return {
-        DOCS / name: "\n\n".join((_NOTICE, *parts)) + "\n"
-        for name, parts in (("resources.md", _resources()), ("service-settings.md", _services()))
-    }
+    paragraphs = {DOCS / "resources.md": _resources(), DOCS / "service-settings.md": _services()}
+    paragraphs |= {API / f"{module}.md": api.page(module) for module in api.MODULES}
+    return {path: "\n\n".join((_NOTICE, *parts)) + "\n" for path, parts in paragraphs.items()}
 
 
 def _resources() -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The reference of the Python API: a page of autodoc directives for each module with public names."""
+"""Pages of autodoc directives, for the public modules that have no committed page in docs/api."""
 
 from __future__ import annotations
 

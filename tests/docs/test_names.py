@@ -62,9 +62,13 @@ def test_commits_of_releases_stand_only_where_they_define_one():
 def test_each_page_is_in_an_index():
     docs = ROOT / "docs"
     decisions = {*(docs / "decisions").glob("*.md")}
-    others = {*docs.rglob("*.md")} - decisions
-    for index, pages in ((docs / "README.md", others), (docs / "decisions/README.md", decisions)):
-        linked = {index.parent / link for link in re.findall(r"\(([\w/-]+\.md)[)#]", index.read_text())}
+    api = {*(docs / "api").glob("*.md")}
+    others = {*docs.rglob("*.md")} - decisions - api
+    indexes = {"README.md": others, "decisions/README.md": decisions, "reference/python-api.md": api}
+    for name, pages in indexes.items():
+        index = docs / name
+        links = re.findall(r"\(([\w./-]+\.md)[)#]", index.read_text())
+        linked = {(index.parent / link).resolve() for link in links}
         assert pages - linked - {index} == set(), f"link them in {index}"
 
 
