@@ -562,7 +562,7 @@ class VpcService(VirtualService):
     One further object, which is never started, tells juneau the ports and where the service applies. So open
     connections and start tasks in `start`, not in `__init__`. If you give juneau an instance, each VPC's
     object gets the same arguments, and a deep copy of each attribute that you have assigned after the
-    constructor.
+    constructor. A change in place, as in `shop.prices["tea"] = 3`, is no assignment, so no object gets it.
 
     With several workers, the object of a VPC is in exactly one of them.
 

@@ -68,8 +68,10 @@ _observed: Final[WeakKeyDictionary[Scope, Readiness]] = WeakKeyDictionary()
 def get_readiness() -> Readiness:
     """Return the readiness of what the calling code serves on this node.
 
-    In `serve`, a factory, a lifespan or a handler, that is the service in one VPC. In `start`, it is the
-    service in all VPCs. In other code, such as an import, it is all services of the package.
+    In a handler, in `serve`, in the `start` of a `VpcService` and in a program without a class, that is the
+    service in one VPC. In a `@shared` method, in the lifespan of a class's `app` and in the `start` of a
+    `VirtualService`, it is the service in all VPCs. In other code, such as an import, it is all services of
+    the package.
 
     Tasks inherit the readiness of the code that has started them, but a constructor or a `threading.Thread`
     gets that of the package. You may keep the result. The readiness of a VPC is reset when the service starts

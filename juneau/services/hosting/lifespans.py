@@ -6,7 +6,7 @@ The state that an ASGI lifespan yields belongs to its VPC. When the last VPC is 
 each startup, newest first. Until then, whatever the startup of a deleted VPC has opened stays open. A Quart
 application with `while_serving` cannot start twice, so its hooks run once for all VPCs.
 
-Startup runs wherever the service has an address, also if that VPC has no Pod on the node. The hooks run
+Startup runs for each VPC that this node serves, if the service has an address there. The hooks run
 whether juneau or the service's own code has started the server, as long as that is uvicorn, hypercorn or
 aiohttp's. Requests that are still open after 2 s are reset, and those of a deleted VPC at once. A worker that
 stops waits 5 s for requests and hooks together.

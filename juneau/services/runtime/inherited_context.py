@@ -2,7 +2,7 @@
 
 Libraries such as Sentry put a mutable object into a context variable at its first use, and later note the
 current request in it. If that first use is in such a start, all VPCs would write to one object. So they
-inherit only immutable values.
+inherit only immutable values. A server that the start itself opens keeps all variables, as in asyncio.
 """
 
 from __future__ import annotations

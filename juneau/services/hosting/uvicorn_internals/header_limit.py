@@ -2,6 +2,9 @@
 
 httptools keeps a header of any size, so one tenant could fill the worker's memory. h11 has a limit, but
 uvicorn answers 400 above it. With these classes, both answer 431 (RFC 6585, 5).
+
+h11, which also parses for WSGI, checks the size only between two reads. So it may accept a header that is up
+to 256 KiB above the limit.
 """
 
 from __future__ import annotations
