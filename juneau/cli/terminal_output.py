@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, ParamSpec, Ty
 import typer
 
 from juneau.base import log_levels
+from juneau.base.sudo import sudo_juneau
 
 if TYPE_CHECKING:
     from rich.status import Status
@@ -139,7 +140,8 @@ def need_root(what: str, alternative: str = "") -> None:
     """Fail the command `what` unless it runs as root on Linux. `alternative` is appended to the error."""
     need_linux(what, alternative)
     if os.geteuid() != 0:
-        fail(f"{what}: needs root (interfaces, namespaces and BPF; try sudo){alternative}", USAGE)
+        remedy = f"begin the command with `{sudo_juneau()}`"
+        fail(f"{what}: needs root (interfaces, namespaces and BPF; {remedy}){alternative}", USAGE)
 
 
 def emit_json(data: Any) -> None:

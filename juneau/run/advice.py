@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from juneau.base.sudo import sudo_juneau
 from juneau.model.domain_patterns import parse_name
 from juneau.run import etc_files, git
 from juneau.run.confinement import Confinement
@@ -111,7 +112,10 @@ def for_bubblewrap(bwrap: str, error: OSError) -> str:
 def for_namespaces(error: OSError) -> str:
     text = f"make the sandbox: {error.strerror or error}"
     if os.geteuid():
-        text += " (user namespaces may be restricted, as on Ubuntu: use `sudo juneau run`)"
+        text += (
+            f" (user namespaces may be restricted, as on Ubuntu: use `{sudo_juneau()} run` with the same"
+            " arguments, or load AppArmor's profile bwrap-userns-restrict)"
+        )
     return text
 
 

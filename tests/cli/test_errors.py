@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from juneau.base.sudo import sudo_juneau
 from juneau.cli.main import app
 
 
@@ -84,7 +85,8 @@ def test_without_root_commands_print_one_line_and_exit_with_2(
     code, out, err = run(*command)
     assert (code, out) == (2, "")
     local = "; add --local to serve at 127.0.0.1 instead" if command[0] == "serve" else ""
-    assert err.endswith(f": needs root (interfaces, namespaces and BPF; try sudo){local}\n")
+    remedy = f"begin the command with `{sudo_juneau()}`"
+    assert err.endswith(f": needs root (interfaces, namespaces and BPF; {remedy}){local}\n")
     assert err.count("\n") == 1
 
 

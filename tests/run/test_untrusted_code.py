@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from juneau.base.sudo import sudo_juneau
 from juneau.linux.user import NOBODY
 from tests.docs.doc_blocks import ROOT, block
 from tests.harness.measurements import measure_seconds
@@ -198,9 +199,12 @@ def test_root_can_choose_the_user(user, cwd):
 
 def test_where_user_namespaces_are_restricted_the_error_names_sudo_which_works(caller):
     done = caller.run("echo", "ran", before=(PYTHON, HERE / "without_user_namespaces.py"))
-    assert (done.stdout, "use `sudo juneau run`" in done.stderr) == (
-        ("ran\n", False) if caller.sudo else ("", True)
-    )
+    if caller.sudo:
+        assert done.stdout == "ran\n"
+    else:
+        assert done.stdout == ""
+        assert f"use `{sudo_juneau()} run`" in done.stderr
+        assert "bwrap-userns-restrict" in done.stderr
 
 
 def test_no_child_of_bubblewrap_has_a_capability(caller):
