@@ -66,12 +66,21 @@ def enter(netns: str, resolv_conf: str, hostname: str, volumes: Sequence[tuple[s
         target = os.path.realpath(target)
         if not os.path.exists(target):
             _make_mount_point(target, writable, is_file=os.path.isfile(source))
-        mount(source, target, "none", MS_BIND)
-        if read_only:
-            mount(source, target, "none", MS_BIND | MS_REMOUNT | MS_RDONLY)
-        else:
+        _mount_volume(source, target, read_only=read_only)
+        if not read_only:
             writable.append(target)
         os.close(fd)
+
+
+def _mount_volume(source: str, target: str, *, read_only: bool) -> None:
+    mount(source, target, "none", MS_BIND)
+
+    # A bind mount inherits the flags of its source. Volumes are below /run, which Debian and Ubuntu mount
+    # with noexec, but on a cluster a Pod can run programs from its volumes.
+    inherited = os.statvfs(target).f_flag
+    if read_only or inherited & os.ST_NOEXEC:
+        kept = inherited & (os.ST_NOSUID | os.ST_NODEV)  # these two have the same values as flags of mount(2)
+        mount(source, target, "none", MS_BIND | MS_REMOUNT | kept | (MS_RDONLY if read_only else 0))
 
 
 def _isolate_resolver(resolv_conf: str) -> None:
