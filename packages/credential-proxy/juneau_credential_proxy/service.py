@@ -20,7 +20,7 @@ from juneau_credential_proxy.session import Session, VpcState
 _CAS: Final = pod_trust.read_cas()
 _TICK_S: Final = 0.5
 _HANDSHAKE_S: Final = 30.0
-"""How long a connection may wait for the VPC's rate of handshakes, and how long its handshake may take."""
+"""The limit for each of three waits: for the VPC's handshake rate, the ClientHello, and the handshake."""
 
 
 class CredentialProxySettings(ServiceSettings):
@@ -79,6 +79,10 @@ class CredentialProxy(VpcService, connects_to_pods=False):
         # The Pod is on this node, so a small window is enough for full speed.
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
         try:
+            if not await _wait_for_client_hello(reader):
+                return
+            # A handshake takes about a millisecond, so hundreds in a row would delay the other VPCs.
+            await self._state.quota.wait_for_turn()
             await writer.start_tls(self._first_context, ssl_handshake_timeout=_HANDSHAKE_S)
         except OSError as error:
             # `_choose_certificate` has logged its own refusal, and a probe that sends nothing needs no line.
@@ -122,3 +126,16 @@ class CredentialProxy(VpcService, connects_to_pods=False):
             self._state.log.count_above_rate(pod)
         else:
             self._state.log.add(CallRecord(pod, host, error=cause))
+
+
+async def _wait_for_client_hello(reader: asyncio.StreamReader) -> bool:
+    """Wait for the Pod's first bytes, and leave them in the reader for TLS. Raises OSError.
+
+    Return False if the Pod has closed the connection, or has sent more than any real ClientHello has.
+    """
+    async with asyncio.timeout(_HANDSHAKE_S):
+        received = await reader.read(BUFFER_BYTES)
+    if reader.at_eof() or len(received) == BUFFER_BYTES:
+        return False
+    reader.feed_data(received)  # the reader is empty now, so the bytes keep their order
+    return True

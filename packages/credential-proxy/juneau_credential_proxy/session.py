@@ -198,6 +198,7 @@ class Session:
         is_reused = server is not None
         if server is None:
             self._drop_server()
+            await self._vpc.quota.wait_for_turn()  # a TLS handshake is a large piece of work
             streams = await upstream.connect(rule.upstream)
             server = self._server = HttpConnection(h11.CLIENT, *streams, self._vpc.quota.wait_for_turn)
             self._rule_of_server = rule

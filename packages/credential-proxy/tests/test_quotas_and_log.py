@@ -4,10 +4,15 @@ import asyncio
 import logging
 import time
 from collections import Counter
+from contextlib import suppress
 
+import pytest
+
+from juneau_credential_proxy import upstream
+from juneau_credential_proxy.pod_tls import HostContexts
 from juneau_credential_proxy.quotas import VpcQuota
 from juneau_credential_proxy.rules_file import Limits
-from rig import HOST, OK, Client, call, request, rule
+from rig import HOST, OK, Client, call, client_context, request, rule
 
 BANK_RULE = rule(namespace="bank", key_file="bank-key")
 
@@ -175,3 +180,71 @@ def test_vpcs_take_turns_however_many_connections_they_have():
     done = []
     asyncio.run(compete())
     assert done[:200].count("modest") >= 100
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"), [(HostContexts, "get"), (upstream, "connect")], ids=["with Pods", "with the server"]
+)
+def test_other_vpcs_can_run_between_the_handshakes_of_one_vpc(world, monkeypatch, owner, name):
+    def begin_handshake(*arguments):
+        # The list is cleared in the event loop's next iteration, in which each other VPC has its turn.
+        in_this_iteration.append(1)
+        counts.append(len(in_this_iteration))
+        asyncio.get_running_loop().call_soon(in_this_iteration.clear)
+        return original(*arguments)
+
+    async def client():
+        reader, writer = await asyncio.open_connection(HOST, 443)
+        await asyncio.sleep(1)
+        await writer.start_tls(client_context(), server_hostname=HOST)
+        await asyncio.sleep(1)
+        writer.write(request())
+        await reader.readuntil(b"ok")
+        writer.transport.abort()
+
+    async def twenty_at_once():
+        await asyncio.gather(*(client() for _ in range(20)))
+
+    in_this_iteration = []
+    counts = []
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, begin_handshake)
+    world.run(twenty_at_once())
+    assert counts == [1] * 20
+
+
+def test_a_connection_that_sends_nothing_is_closed_without_a_log_line(world):
+    async def seconds_until_closed():
+        reader, writer = await asyncio.open_connection(HOST, 443)
+        began = time.monotonic()
+        assert await reader.read() == b""
+        writer.close()
+        return time.monotonic() - began
+
+    async def probe():
+        _, writer = await asyncio.open_connection(HOST, 443)
+        writer.close()
+
+    world.run(probe())
+    assert 29 <= world.run(seconds_until_closed()) <= 31
+    assert world.lines() == []
+
+
+@pytest.mark.parametrize("size", [1, 200_000])
+def test_a_pod_that_sends_no_tls_and_closes_while_it_waits_causes_no_error(world, size):
+    async def send_and_close():
+        reader, writer = await asyncio.open_connection(HOST, 443)
+        writer.write(bytes(size))
+        writer.write_eof()
+        with suppress(ConnectionResetError):
+            assert await reader.read() == b""
+        writer.close()
+
+    async def four_at_once():
+        await asyncio.gather(*(send_and_close() for _ in range(4)))
+
+    world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 1\n")  # two of them must wait
+    world.run(four_at_once())
+    world.wait(2)
+    assert world.call().status == 200
+    assert [each for each in world.caplog.records if each.levelno >= logging.ERROR] == []
