@@ -48,9 +48,12 @@ async def read_head(client: HttpConnection) -> h11.Request:
         try:
             event = client.parsed_event()
         except ConnectionFailed as failure:
-            if failure.is_malformed:
-                raise Refusal(Reason.BAD_REQUEST, "the request is not valid HTTP/1.1") from None
-            raise
+            if not failure.is_malformed:
+                raise
+            cause = "the request is not valid HTTP/1.1"
+            if not head.partition(b"\n")[0].isascii():  # curl sends a query as it was typed
+                cause = "the URL has characters outside ASCII (percent-encode them)"
+            raise Refusal(Reason.BAD_REQUEST, cause) from None
         if type(event) is h11.Request:
             return event
         await client.fill_parser()

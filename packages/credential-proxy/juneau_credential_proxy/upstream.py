@@ -8,7 +8,8 @@ import socket
 import ssl
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Final
+from itertools import zip_longest
+from typing import Final, TypeAlias
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -16,7 +17,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from juneau_credential_proxy.http_connection import BUFFER_BYTES
 from juneau_credential_proxy.refusal import Reason, Refusal
 
+_Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
 _CONNECT_S: Final = 30.0
+_ONE_ADDRESS_S: Final = 4.0
+"""How long one address of a host may take to connect, if the host has further addresses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +54,43 @@ def _context(cas: str | None) -> ssl.SSLContext:
     return context
 
 
-async def connect(upstream: Upstream) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect(upstream: Upstream) -> _Streams:
     """Raises Refusal."""
     try:
         async with asyncio.timeout(_CONNECT_S):
-            reader, writer = await asyncio.open_connection(
-                upstream.address, upstream.port, ssl=_context(upstream.cas), server_hostname=upstream.host
-            )
+            return await _connect_to_any(upstream, await _resolve(upstream))
     except OSError as error:
         raise Refusal(Reason.UPSTREAM, f"connect to {upstream.host}: {describe(error)}") from None
+
+
+async def _resolve(upstream: Upstream) -> list[str]:
+    """Return the server's IP addresses. IPv4 and IPv6 alternate, because a node may reach only one family."""
+    loop = asyncio.get_running_loop()
+    by_family: dict[int, list[str]] = {}
+    for family, *_, address in await loop.getaddrinfo(
+        upstream.address, upstream.port, type=socket.SOCK_STREAM
+    ):
+        by_family.setdefault(family, []).append(str(address[0]))
+    return [address for pair in zip_longest(*by_family.values()) for address in pair if address]
+
+
+async def _connect_to_any(upstream: Upstream, addresses: list[str]) -> _Streams:
+    # Not Happy Eyeballs, which opens a socket for each silent address, while the quotas count one for a call.
+    for address in addresses[:-1]:
+        try:
+            async with asyncio.timeout(_ONE_ADDRESS_S):
+                return await _connect_to(upstream, address)
+        except ssl.SSLError:
+            raise  # the server has answered, and the next address's error would hide what is wrong with it
+        except OSError:
+            continue
+    return await _connect_to(upstream, addresses[-1])
+
+
+async def _connect_to(upstream: Upstream, address: str) -> _Streams:
+    reader, writer = await asyncio.open_connection(
+        address, upstream.port, ssl=_context(upstream.cas), server_hostname=upstream.host
+    )
     writer.transport.set_read_buffer_limits(BUFFER_BYTES)  # type: ignore[attr-defined]  # only with TLS
     return reader, writer
 

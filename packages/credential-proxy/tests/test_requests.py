@@ -144,6 +144,12 @@ def test_a_request_that_a_server_could_misread_is_refused(world, data, status):
     assert [line["status"] for line in world.lines()] == [status]
 
 
+def test_a_query_that_is_not_encoded_gets_advice(world):
+    answer = world.call("/shop/x?q=caf\xc3\xa9")
+    assert answer.status == 400
+    assert "the URL has characters outside ASCII (percent-encode them)" in answer.text
+
+
 @pytest.mark.parametrize("host", [HOST.upper(), f"{HOST}:443", f"{HOST}."])
 def test_other_spellings_of_the_host_pass(world, host):
     assert world.call(host=host).status == 200
@@ -333,3 +339,26 @@ def test_connect_to_changes_the_address_but_not_the_verified_name(world, address
     answer = world.run(call(request(host=OTHER_HOST), OTHER_HOST))
     assert answer.status == status
     assert text in answer.text
+
+
+@pytest.mark.parametrize(
+    ("names", "text", "seconds"),
+    [
+        ("silent working", "ok", 4),
+        ("refusing working", "ok", 0),
+        ("untrusted refusing", "its certificate is not trusted", 0),
+        ("refusing silent", "timed out", 30),
+    ],
+)
+def test_the_next_address_of_a_host_is_tried_if_one_is_unreachable(world, names, text, seconds):
+    hosts = {name: world.net.host(name) for name in ("silent", "refusing")}
+    for name, ca in (("working", SERVERS_CA), ("untrusted", OPERATORS_CA)):
+        hosts[name] = world.net.host(name, boot=Server(ca.issue(OTHER_HOST, IN_A_YEAR)).run)
+    world.net.partition(world.net.node, hosts["silent"])
+    world.net.dns_record("gateway", *(hosts[name] for name in names.split()))
+    table = f'[host."{OTHER_HOST}"]\nca_file = "servers-ca.crt"\nconnect_to = "gateway:443"\n'
+    world.set_rules(rule(host=OTHER_HOST), table)
+
+    assert text in world.run(call(request(host=OTHER_HOST), OTHER_HOST)).text
+    [line] = world.lines()
+    assert line["ms"] // 1000 == seconds
