@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -18,6 +19,8 @@ _CA_CERTIFICATE: Final = "ca.crt"
 _CA_KEY: Final = "ca.key"
 _LARGEST_SECRET: Final = 2**20
 """Kubernetes refuses a Secret with more bytes."""
+_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+"""A storage key is a uid that Kubernetes has given to the Vpc."""
 
 app = typer.Typer(
     help="Prepare the Secret of juneau's credential proxy. See docs/operate/credential-proxy.md.",
@@ -149,7 +152,14 @@ def check(
             warnings.append(
                 f"{rule.name} has no vpc_storage_key, so a later tenant of that name gets its key"
             )
-    if not errors:  # an invalid rule's files would be listed too
+        elif not _UID.fullmatch(rule.vpc_storage_key):
+            warnings.append(
+                f"{rule.name} has a vpc_storage_key that is no UUID, so it probably matches no Vpc"
+                " (use the part before the dot in the Vpc's annotation storage.juneau.loutres.me/key)"
+            )
+    if not errors:  # an invalid rule's host and files would be listed too
+        for host in sorted(loaded.hosts_with_table - {rule.upstream.host for rule in rules}):
+            warnings.append(f'no rule has the host of [host."{host}"], so this table has no effect')
         warnings += [
             f"no rule needs {name}, but every node would get it" for name in files if name not in used
         ]

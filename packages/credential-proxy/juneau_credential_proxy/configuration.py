@@ -52,6 +52,7 @@ class Configuration:
     """The valid rules by namespace, ServiceAccount and host, in the order of the file."""
     with_invalid_rule: set[tuple[str, str, str]] = field(default_factory=set)
     """The namespace, ServiceAccount and host of each invalid rule."""
+    hosts_with_table: set[str] = field(default_factory=set)
     expiries: dict[str, datetime] = field(default_factory=dict)
     """When the certificate of each host expires."""
 
@@ -103,6 +104,7 @@ def load(read: ReadFile, trusted_by_pods: Sequence[x509.Certificate] = ()) -> Co
         loaded.problems.append(f"[limits] is invalid, so the defaults apply: {error}")
 
     upstreams = _load_upstreams(file.host, read, loaded.problems)
+    loaded.hosts_with_table = set(upstreams)
     for number, given in enumerate(file.rule, 1):
         _add_rule(loaded, number, given, upstreams, read)
 

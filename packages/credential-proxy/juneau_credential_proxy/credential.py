@@ -31,6 +31,12 @@ def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
         raise InvalidEntry(f"key_file: the key must have {_SHORTEST_KEY} to {_LONGEST_KEY} characters")
     if not re.fullmatch(rb"[!-~]+", key):
         raise InvalidEntry("key_file: the key must be one line of ASCII, without spaces")
+    # The server would reject both forms. And if it echoed only the real key, or escaped the quotes, the
+    # proxy would not recognise the key in the answer.
+    if re.fullmatch(rb"""(["']).*\1""", key):
+        raise InvalidEntry("key_file: the key must not be in quotes")
+    if re.match(rb"[A-Z0-9]+(_[A-Z0-9]+)+=[^=]", key):
+        raise InvalidEntry("key_file: the key must be alone in its file, without NAME= before it")
     header = rule.header.encode()
 
     if rule.basic_auth is not None:

@@ -108,7 +108,9 @@ class RuleEntry(_Entry):
     basic_auth: _Template | None = None
 
     @model_validator(mode="after")
-    def _check_basic_auth(self) -> Self:
+    def _check_templates(self) -> Self:
+        if f"${KEY}" in (self.value or self.basic_auth or ""):
+            raise ValueError("write {key} without a $, which would be sent as a part of the key")
         if self.basic_auth is not None and self.value is not None:
             raise ValueError("allowed either value or basic_auth, not both")
         if self.basic_auth is not None and ":" not in self.basic_auth:

@@ -15,6 +15,7 @@ from juneau_credential_proxy.cli import app
 from rig import HOST, IN_A_YEAR, KEY, NOW, OPERATORS_CA, OTHER_HOST, SERVERS_CA, rule, server_context
 
 MAKE = "certificates --ca ca --secret secret"
+STORAGE_KEY = "3f0c2a52-6f0e-4c55-9d0b-0a5f1f3f7c11"
 
 
 @pytest.fixture(autouse=True)
@@ -97,7 +98,7 @@ def test_check():
     assert "rules.toml is missing" in run("check secret", 1)
 
     Path("secret/shop-key").write_bytes(KEY)
-    Path("secret/rules.toml").write_text(rule(vpc_storage_key="k"))
+    Path("secret/rules.toml").write_text(rule(vpc_storage_key=STORAGE_KEY))
     assert run("check secret --ca-certificates ca/ca.crt") == "valid rules: 1, errors: 0, warnings: 0\n"
 
     Path("other.crt").write_bytes(certificate_pem(SERVERS_CA.certificate))
@@ -109,11 +110,29 @@ def test_check():
     assert f"warning: rule 1 (shop/agent to {HOST}) has no vpc_storage_key" in output
 
 
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (rule(vpc_storage_key="shop"), "has a vpc_storage_key that is no UUID"),
+        (rule(vpc_storage_key=f"{STORAGE_KEY}.0123abcd"), "has a vpc_storage_key that is no UUID"),
+        (rule(vpc_storage_key=STORAGE_KEY) + '[host."apii.example.com"]', "no rule has the host of [host."),
+    ],
+    ids=["the Vpc's name", "the whole annotation", "a misspelt table"],
+)
+def test_check_warns_of_an_entry_that_has_no_effect(text, warning):
+    run(f"{MAKE} {HOST}")
+    Path("secret/shop-key").write_bytes(KEY)
+    Path("secret/rules.toml").write_text(text)
+    output = run("check secret")
+    assert warning in output
+    assert "warnings: 1" in output
+
+
 def test_check_reports_expiry_and_files_that_do_not_belong():
     run(f"{MAKE} {HOST} --days 20")
     Path("secret/shop-key").write_bytes(KEY)
     Path("secret/old-key").write_bytes(KEY)
-    Path("secret/rules.toml").write_text(rule(vpc_storage_key="k"))
+    Path("secret/rules.toml").write_text(rule(vpc_storage_key=STORAGE_KEY))
     output = run("check secret")
     assert f"warning: the certificate of {HOST} expires on" in output
     assert "warning: no rule needs old-key" in output

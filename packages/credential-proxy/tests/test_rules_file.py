@@ -39,6 +39,8 @@ def load(*parts, **files):
         ({"header": "X: y"}, "header: allowed the name of a header"),
         ({"value": f"Bearer {KEY.decode()}"}, "value: allowed ASCII text with one {key}"),
         ({"value": "{key}\r\nX: y"}, "value: allowed ASCII text"),
+        ({"value": "Bearer ${key}"}, "write {key} without a $"),
+        ({"basic_auth": "git:${key}"}, "write {key} without a $"),
         ({"basic_auth": "{key}"}, "basic_auth: allowed USER:PASSWORD"),
         ({"basic_auth": "a:{key}", "value": "{key}"}, "allowed either value or basic_auth"),
     ],
@@ -59,6 +61,22 @@ def test_an_unusable_key_grants_nothing(key):
     loaded = load(rule(), **{"shop-key": key})
     assert loaded.rules == {}
     assert "key_file: the key must" in loaded.problems[0]
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [(b'"%s"\n', "not be in quotes"), (b"'%s'", "not be in quotes"), (b"API_KEY=%s\n", "without NAME=")],
+)
+def test_a_key_that_was_copied_from_an_env_file_grants_nothing(content, cause):
+    loaded = load(rule(), **{"shop-key": content % KEY})
+    assert loaded.rules == {}
+    assert cause in loaded.problems[0]
+
+
+@pytest.mark.parametrize("key", [b"AB_CDEFGH0==", b"AB_CDEFGH01=", b"sv=2027&sig=invented", b'"pass-word'])
+def test_a_key_may_have_quotes_and_equals_signs(key):
+    [[loaded]] = load(rule(), **{"shop-key": key}).rules.values()
+    assert loaded.credential.value == b"Bearer " + key
 
 
 @pytest.mark.parametrize(
