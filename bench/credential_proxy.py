@@ -2,7 +2,8 @@
 
 Both end the client's TLS, add a header, log a line, and call nginx over verified TLS behind a veth. nginx
 answers only with that header. mitmproxy has its own virtual environment, kernel sockets, and an addon; it
-checks no rule and masks nothing. For juneau, all processes of the node count, with the TCP/IP stack.
+checks no rule and masks nothing. For juneau, all processes of the node count, with the TCP/IP stack. All
+programs run with OpenSSL's defaults, as in juneau's image, and not with this machine's `openssl.cnf`.
 
 It fails above half of mitmproxy's CPU time for a request on an open connection, or if a download of 1 GB adds
 20 MiB to the worker.
@@ -158,12 +159,12 @@ def _in_worker(folder: Path, package: Path | None) -> Iterator[Peer]:
 
 
 @contextmanager
-def _mitmproxy(folder: Path) -> Iterator[Peer]:
+def _mitmproxy(folder: Path, mitmdump: Sequence[str]) -> Iterator[Peer]:
     settings = Settings()
     with network("kernel") as (netns, client), _nginx(folder, netns) as address:
         options = [f"confdir={folder}/mitmproxy", f"ssl_verify_upstream_trusted_ca={folder}/ca/ca.crt"]
         options += ["keep_host_header=true", "http2=false", "connection_strategy=lazy", "block_global=false"]
-        command = [*_mitmdump(), "--quiet", *(f"--set={option}" for option in options)]
+        command = [*mitmdump, "--quiet", *(f"--set={option}" for option in options)]
         command += [f"--mode=reverse:https://{address}:443@443", f"--certs={folder}/secret/{HOST}.pem"]
         command += [f"--scripts={folder}/addon.py"]
         with serving([*settings.server(), *within(netns), *command]) as server:
@@ -238,7 +239,11 @@ def _measure_stalled_downloads(folder: Path, peer: Peer) -> float:
 def _run(options: argparse.Namespace) -> list[str]:
     """Print the results, and return the goals that were missed."""
     package = None if options.interpreted else build.package()
+    mitmdump = _mitmdump()
     os.environ["PYTHONPATH"] = os.pathsep.join([str(_PACKAGE), str(ROOT)])
+    # A machine's configuration may prefer P-384 for the key exchange. OpenSSL 3.0 then needs 2 ms more for
+    # each handshake, and the ratio would mostly compare the two proxies' versions of OpenSSL.
+    os.environ["OPENSSL_CONF"] = os.devnull
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         _prepare(folder)
@@ -249,7 +254,7 @@ def _run(options: argparse.Namespace) -> list[str]:
 
         # First, while no earlier load has left free memory in the worker's heap.
         download_mib, download_s = _measure_download(folder, ours)
-        peers = [ours, stack.enter_context(_mitmproxy(folder))]
+        peers = [ours, stack.enter_context(_mitmproxy(folder, mitmdump))]
         with cpus.awake():
             samples = _measure_cpu(folder, peers, options.rounds, options.seconds)
         stalled_mib = _measure_stalled_downloads(folder, ours)
