@@ -143,8 +143,8 @@ def _services() -> Iterator[str]:
         "In the tables, a name without a dot is a Prometheus metric, shown without its prefix `juneau_`. A"
         " name with a dot is a counter: `juneau drops --all` shows it, and Prometheus has it as a label, as"
         ' in `juneau_service_events_total{event="dns.denied"}`. [Monitoring](monitoring.md#metrics) says'
-        " where to scrape them, and has the metrics that all services share. A *grant* is the permission to"
-        " connect to an address that [a DNS answer gives](../operate/egress.md#egress-by-domain-name)."
+        " where to scrape them, and has the metrics that all services share. A *DNS grant* is the permission"
+        " to connect to an address that [a DNS answer gives](../operate/egress.md#egress-by-domain-name)."
     )
     services = own_services()
     with ServiceNetwork(*services) as net:

@@ -155,14 +155,14 @@ spec:
                 minimum: 0
                 type: integer
               domainTableID:
-                description: The id that replaces tableID if the gateway has allowedDomains, so that nodes of earlier
-                  releases fail closed.
+                description: The id that replaces tableID if the gateway has allowedDomains. A node of a release
+                  that does not know allowedDomains then finds no id, and allows no egress instead of too much.
                 maximum: 4294967295
                 minimum: 0
                 type: integer
               egressTableID:
-                description: The id that replaces both others if the gateway has an egressAddress, for the same
-                  reason.
+                description: The id that replaces tableID and domainTableID if the gateway has an egressAddress.
+                  A node of a release that does not know egressAddress then finds no id, and allows no egress.
                 maximum: 4294967295
                 minimum: 0
                 type: integer

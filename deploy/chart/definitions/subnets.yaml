@@ -160,8 +160,9 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               serveClusterIPs:
-                description: Lets ordinary Pods and nodes also reach the clusterPorts through the ClusterIP of each
-                  Service that has a ready Pod here. Each node sends all its clients to one Pod.
+                description: 'Lets ordinary Pods and nodes also reach the clusterPorts through the ClusterIP of
+                  each Service that has a ready Pod here. There is no load balancing within a node: all clients
+                  on one node reach the same Pod.'
                 type: boolean
             required:
             - vpc

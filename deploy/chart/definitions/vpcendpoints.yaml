@@ -95,9 +95,9 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               ingress:
-                description: 'Creates a backend for Ingresses: for the Service web, that is the Service web-juneau
-                  in the same namespace. Its only address is that of the endpoint, unless maxPodAddresses is set.
-                  Needs vpc: default.'
+                description: 'Creates a second Service, which an Ingress can use as its backend. For the Service
+                  web, it is named web-juneau, in the same namespace. Its only backend is this VpcEndpoint''s address,
+                  unless maxPodAddresses is set. Needs vpc: default.'
                 type: boolean
               serveClusterIP:
                 description: 'Lets ordinary Pods and nodes also reach the Service''s TCP ports at its ClusterIP,
@@ -105,8 +105,8 @@ spec:
                 type: boolean
               maxPodAddresses:
                 description: 'Gives each backend Pod an address of its own from the endpointPool, up to this number,
-                  and lists them in the ingress Service. A freed address counts for ten more minutes. Needs ingress.
-                  Default: none.'
+                  and lists them in the ingress Service. After a Pod has gone, its address counts towards this number
+                  for ten more minutes. Needs ingress. Default: none.'
                 maximum: 256
                 minimum: 0
                 type: integer

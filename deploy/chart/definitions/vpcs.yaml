@@ -62,8 +62,8 @@ spec:
                 description: How Pods use Kubernetes Services. Without it, they reach none except through VpcEndpoints.
                 properties:
                   internal:
-                    description: Lets Pods connect to the Services of their own Vpc, and opens nothing else. Each
-                      of provider and consume includes this.
+                    description: Lets Pods connect to the Services of their own Vpc, and opens nothing else. If
+                      provider or consume is set, Pods can do that even without this field.
                     type: boolean
                   provider:
                     description: Lets other Vpcs connect to the Services of this Vpc.
@@ -129,7 +129,7 @@ spec:
                 type: object
               egressAddresses:
                 description: IPv4 addresses that only the NATGateways of this Vpc may use as their egressAddress.
-                  Something else, such as keepalived or a cloud, must put each on one node.
+                  Something else, such as keepalived or a cloud, must assign each of these addresses to one node.
                 items:
                   maxLength: 15
                   pattern: ^(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])(\.(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}$
@@ -161,8 +161,8 @@ spec:
                 type: object
               allowedNamespaces:
                 description: 'The namespaces whose Pods and Services may be in the Vpc, by their labels. Default:
-                  all; with the chart''s tenancy.strict, only those whose label juneau.loutres.me/subnet names one
-                  of its Subnets.'
+                  all namespaces. With the chart''s tenancy.strict, the default is only the namespaces whose label
+                  juneau.loutres.me/subnet names a Subnet of this Vpc.'
                 properties:
                   matchLabels:
                     additionalProperties:
@@ -206,9 +206,9 @@ spec:
                     type: array
                 type: object
               flowLog:
-                description: 'What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default),
-                  denied traffic, or also the egress through NATGateways and the HTTP proxy, and to Services with
-                  caller addresses.'
+                description: What each node logs about the Pods of the Vpc, as JSON lines. None, the default, logs
+                  nothing. Denials logs denied traffic. DenialsAndEgress also logs the egress through NATGateways,
+                  through the HTTP proxy, and to Services with caller addresses.
                 enum:
                 - None
                 - Denials
@@ -310,8 +310,8 @@ spec:
                 type: object
               callerRanges:
                 description: The source addresses of the Vpc's Pods at Services that use caller addresses. A Vpc
-                  gets a range once it can call other Vpcs and one of those allows caller addresses, and then keeps
-                  it.
+                  with an endpointPool or service.consume gets a range as soon as any other Vpc allows caller addresses.
+                  It then keeps the range.
                 items:
                   maxLength: 18
                   type: string

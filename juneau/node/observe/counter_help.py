@@ -246,7 +246,7 @@ udp.handler_timeouts   handlers cancelled because they took longer than timeout_
 dns.ignored            drop: not a DNS query
 dns.forward.mismatched drop: an upstream server's response to another query
 ntp.ignored            drop: not the request of an NTP client
-ntp.rate_limited       drop: the Pod sends requests too often; the first one is answered by RATE
+ntp.rate_limited       drop: the Pod sends requests too often; one in 16 s gets the reply RATE
 ntp.unsynchronised     replies that report an unsynchronised clock
 syslog.tls_errors      connections of Pods closed: TLS has failed, or the node has no certificate
 syslog.sink_errors     connections to the sink that failed or broke; the log has the reason
@@ -277,7 +277,7 @@ proxy.idle             requests and tunnels ended after idleSeconds or tunnelIdl
 caller-lookup.bad_request refused (400 or 404): invalid HTTP, an unknown path, or not an IPv4 address
 caller-lookup.over_quota refused (429): the backend asks too often
 caller-lookup.other_node refused (403): the caller is on another node than the backend
-caller-lookup.unknown  refused (403): no Pod with the address has just called the backend that asks
+caller-lookup.unknown  refused (403): no Pod with that address has called this backend in the last 60 s
 dns.SERVFAIL           responses with this response code
 dns.REFUSED            responses with this response code
 """,
@@ -294,10 +294,10 @@ dns.cache.stale        queries answered with an expired reply, because no upstre
 dns.cache.failures     queries not forwarded, because the same one has just failed
 dns.unknown_tenant     answered by SERVFAIL: the Subnet is not known (yet)
 dns.denied             answered by NXDOMAIN: the name is not in virtualServices.dns.allow
-dns.grants.untrusted   replies for an allowed domain that gave no grant: not from the node's nameservers
-dns.grants.too_many    replies with so many addresses that only some got a grant
-dns.grants.failed      answered by SERVFAIL: the kernel did not accept a grant
-dns.grants.rate_limited  answered by SERVFAIL: the Vpc has written too many grants in this second
+dns.grants.untrusted   replies that gave no DNS grant, because they are not from the node's nameservers
+dns.grants.too_many    replies with so many addresses that only some got a DNS grant
+dns.grants.failed      answered by SERVFAIL: the kernel did not accept a DNS grant
+dns.grants.rate_limited  answered by SERVFAIL: the Vpc has written too many DNS grants in this second
 dns.forward.joined     queries not forwarded, because the same one was already in flight
 dns.forward.queued     queries that waited in their Pod's queue, because too many were in flight
 dns.forward.tcp        queries forwarded again over TCP, because the answer was truncated
@@ -306,7 +306,7 @@ dns.forward.errors     upstream servers that could not be reached or sent an inv
 dns.forward.out_of_time queries that no upstream server answered in time
 dns.forward.no_upstream answered by SERVFAIL: no upstream server is configured
 dns.forward.too_many   answered by SERVFAIL: too many forwarded queries are unanswered
-dns.forward.too_many_per_client answered by SERVFAIL: too many of them are from this Pod
+dns.forward.too_many_per_client answered by SERVFAIL: too many queries of this Pod are unanswered
 dns.forward.loop       test queries that an upstream server forwarded back to us; that server is then skipped
 dns.rcode_other        responses with a response code that has no name here
 dns.*                  responses with the response code in the counter's name, as in dns.NXDOMAIN
@@ -318,9 +318,9 @@ syslog.slowed          pauses of TCP connections, because the Pod sends faster t
 syslog.interrupted     connections of Pods that were reset, or ended before all their data was read
 proxy.status.*         responses of servers or the proxy by class of status, as in proxy.status.5xx
 proxy.audited          connections that a ClusterNetworkPolicy would deny; they pass in audit mode
-proxy.slowed           transfers that had to go on with small buffers, because the Pod or its VPC has many
+proxy.slowed           transfers left with small buffers: the Pod or its VPC is at its quota of large ones
 proxy.client_gone      requests and tunnels whose client ended the connection too early
-caller-lookup.not_a_caller_address refused (403): an address such as that of a probe, or of the backend's Vpc
+caller-lookup.not_a_caller_address refused (403): no caller address, as for a probe or a Pod of the same Vpc
 proxy.not_logged       lines left out of the access log, because there were too many
 """,
     traffic="""

@@ -254,7 +254,7 @@ class Resolver:
         yield from self._statistics.families(self._view())
         yield from self.forwarder.families()
         evicted = {(vpc,): number for vpc, number in self._evicted_grants.items()}
-        yield Family("dns_grant_evictions_total", "Unexpired grants evicted by a quota.", ("vpc",), evicted)
+        yield Family("dns_grant_evictions_total", "DNS grants evicted early by a quota.", ("vpc",), evicted)
 
     def resolve(
         self,

@@ -138,7 +138,8 @@ class DnsSettings(ServiceSettings):
     empty, such queries get REFUSED. Default: the nameservers of the node."""
     forward: Annotated[tuple[ForwardRule, ...], Field(max_length=1000)] = ()
     """Other servers for single domains. If several rules match, the one with the longest domain counts.
-    A cluster's admission is stricter than the type: it accepts 250 rules, with 500 servers in all."""
+    Although the list may have 1,000 rules, a cluster's admission accepts only 250, with 500 servers in
+    all."""
     allow: Annotated[frozenset[PatternText], Field(max_length=1000)] | None = None
     """The names outside the cluster that Pods may resolve: example.com, *.example.com or *. Others get
     NXDOMAIN, and are not forwarded. Default: all names."""

@@ -32,8 +32,9 @@ class NtpSettings(ServiceSettings):
     """IP addresses of upstream NTP servers. If there are several, most of them must agree. Default: the clock
     of the node."""
     leap_smear: bool = False
-    """Whether these clocks spread a leap second over many hours, as those of AWS and Google do. Pods can see
-    that, and a clock that announces a leap second is not used."""
+    """Whether the upstream servers, or the node's clock, spread a leap second over many hours, as the servers
+    of AWS and Google do. If true, replies to Pods are marked as smeared by their reference id, and a clock
+    that announces a leap second is not used."""
 
     def named_servers(self) -> Iterator[tuple[str, str, int]]:
         return ((f"upstreams.{position}", host, PORT) for position, host in enumerate(self.upstreams))

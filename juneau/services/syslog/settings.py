@@ -67,7 +67,7 @@ Certificate: TypeAlias = Annotated[str, AfterValidator(_directory)]
 
 class SyslogSettings(ServiceSettings):
     enabled: bool = False
-    """Whether Pods can send messages to `.3` of their Subnet. New Pods have it in SYSLOG_HOST."""
+    """Whether Pods can send messages to `.3` of their Subnet. New Pods get that address in SYSLOG_HOST."""
     sink: Annotated[str, AfterValidator(_sink)] = _DEFAULT_SINK
     """The server that gets the messages from the node: tcp://, tls:// or udp:// with HOST or HOST:PORT."""
     sink_framing: Literal["OctetCounting", "Lines"] = "OctetCounting"

@@ -58,11 +58,11 @@ class NATGatewayStatus(Status):
     table_id: Annotated[int, Field(alias="tableID", ge=0, le=2**32 - 1)] = 0
     """The id of the gateway's destination table in the data path, or 0 until it is allocated."""
     domain_table_id: Annotated[int, Field(alias="domainTableID", ge=0, le=2**32 - 1)] = 0
-    """The id that replaces tableID if the gateway has allowedDomains, so that nodes of earlier releases fail
-    closed.
-    """
+    """The id that replaces tableID if the gateway has allowedDomains. A node of a release that does not know
+    allowedDomains then finds no id, and allows no egress instead of too much."""
     egress_table_id: Annotated[int, Field(alias="egressTableID", ge=0, le=2**32 - 1)] = 0
-    """The id that replaces both others if the gateway has an egressAddress, for the same reason."""
+    """The id that replaces tableID and domainTableID if the gateway has an egressAddress. A node of a release
+    that does not know egressAddress then finds no id, and allows no egress."""
 
 
 class NATGateway(CustomResource):

@@ -88,8 +88,8 @@ class Provider(StrictModel):
 
 class VpcService(StrictModel):
     internal: bool = False
-    """Lets Pods connect to the Services of their own Vpc, and opens nothing else. Each of provider and
-    consume includes this."""
+    """Lets Pods connect to the Services of their own Vpc, and opens nothing else. If provider or consume is
+    set, Pods can do that even without this field."""
     provider: Provider | None = None
     """Lets other Vpcs connect to the Services of this Vpc."""
     consume: bool = False
@@ -126,7 +126,7 @@ class VpcSpec(StrictModel):
         tuple[HostAddress, ...], Field(max_length=MAX_PER_VPC, json_schema_extra=LIST_WITHOUT_DUPLICATES)
     ] = ()
     """IPv4 addresses that only the NATGateways of this Vpc may use as their egressAddress. Something else,
-    such as keepalived or a cloud, must put each on one node."""
+    such as keepalived or a cloud, must assign each of these addresses to one node."""
     routed_cidrs: Annotated[
         tuple[Annotated[Cidr, prefix_in(ROUTED_PREFIX)], ...],
         Field(alias="routedCIDRs", max_length=8, json_schema_extra=LIST_WITHOUT_DUPLICATES),
@@ -136,11 +136,13 @@ class VpcSpec(StrictModel):
     virtual_services: ServiceSettingsMap = Field(default_factory=dict)
     """Settings of services in all Subnets of the Vpc, by the name of the service."""
     allowed_namespaces: LabelSelector | None = None
-    """The namespaces whose Pods and Services may be in the Vpc, by their labels. Default: all; with the
-    chart's tenancy.strict, only those whose label juneau.loutres.me/subnet names one of its Subnets."""
+    """The namespaces whose Pods and Services may be in the Vpc, by their labels. Default: all namespaces.
+    With the chart's tenancy.strict, the default is only the namespaces whose label juneau.loutres.me/subnet
+    names a Subnet of this Vpc."""
     flow_log: Annotated[FlowLogMode, EXTENSIBLE] | None = None
-    """What each node logs about the Pods of the Vpc, as JSON lines: nothing (the default), denied traffic, or
-    also the egress through NATGateways and the HTTP proxy, and to Services with caller addresses."""
+    """What each node logs about the Pods of the Vpc, as JSON lines. None, the default, logs nothing. Denials
+    logs denied traffic. DenialsAndEgress also logs the egress through NATGateways, through the HTTP proxy,
+    and to Services with caller addresses."""
     bandwidth: VpcBandwidth | None = None
     """Limits on the Vpc's traffic across the link of each node. Packets above them are dropped. Probes,
     virtual services and traffic between the node's Pods are exempt. Default: no limit."""
@@ -198,8 +200,9 @@ class VpcStatus(Status):
     addresses: AddressUsage | None = None
     """The usage of spec.endpointPool."""
     caller_ranges: Annotated[tuple[Cidr, ...], Field(max_length=16)] = ()
-    """The source addresses of the Vpc's Pods at Services that use caller addresses. A Vpc gets a range once
-    it can call other Vpcs and one of those allows caller addresses, and then keeps it."""
+    """The source addresses of the Vpc's Pods at Services that use caller addresses. A Vpc with an
+    endpointPool or service.consume gets a range as soon as any other Vpc allows caller addresses. It then
+    keeps the range."""
 
 
 class Vpc(CustomResource):
@@ -260,7 +263,7 @@ class SubnetSpec(StrictModel):
     Subnet must be inside the routedCIDRs of Vpc default, and its Vpc must be a provider."""
     serve_cluster_ips: Annotated[bool, Field(alias="serveClusterIPs")] = False
     """Lets ordinary Pods and nodes also reach the clusterPorts through the ClusterIP of each Service that has
-    a ready Pod here. Each node sends all its clients to one Pod."""
+    a ready Pod here. There is no load balancing within a node: all clients on one node reach the same Pod."""
 
 
 class ServiceAddressStatus(StrictModel):
