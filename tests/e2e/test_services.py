@@ -76,7 +76,7 @@ def test_the_state_of_a_service_survives_its_daemon(vpcs: Client) -> None:
 
 def test_a_worker_has_a_cgroup_with_a_memory_limit_below_its_container(vpcs: Client) -> None:
     def limits() -> list[str]:
-        files = r".*/kubepods.*/jw[^/]*/memory\.\(max\|limit_in_bytes\)"
+        files = r".*/kubepods.*/jw[^/]*/memory\.\(high\|limit_in_bytes\)"
         find = ("find", "/sys/fs/cgroup", "-regex", files, "-exec", "cat", "{}", "+")
         return vpcs.nodes[0].run(*find, check=False).stdout.split()
 

@@ -72,13 +72,13 @@ def exhaust_memory(folder):
 
     try:
         [own] = ROOT.glob("jw*")
-        assert int((own / "memory.max").read_text()) == 1 << 30
+        assert int((own / "memory.high").read_text()) == 1 << 30
         daemon, built_in, _ = lab.pids()
-        for limited in (own, ROOT):
+        for limited, setting in ((own, "memory.high"), (ROOT, "memory.max")):
             print(f"at the limit of {limited}", flush=True)
             victim = Path("/proc", (own / "cgroup.procs").read_text().strip())
             limit = int((limited / "memory.current").read_text()) + (32 << 20)
-            (limited / "memory.max").write_text(str(limit))
+            (limited / setting).write_text(str(limit))
             begin(lab, _ALLOCATE)
             wait_until_gone(victim.exists)
             (ROOT / "memory.max").write_text("max")
@@ -94,7 +94,7 @@ def test_a_worker_dies_alone_at_its_own_limit_and_at_that_of_the_container(group
     if "nsdelegate" in Path("/proc/mounts").read_text():
         pytest.skip("a container cannot change its own limit")
     in_container(group, f"from {__name__} import exhaust_memory; exhaust_memory({str(tmp_path)!r})")
-    assert "oom_kill 2\n" in (group / "memory.events").read_text()
+    assert "oom_kill 1\n" in (group / "memory.events").read_text()  # the daemon has killed the first
     assert not list(group.glob("jw*"))
 
 
@@ -125,7 +125,7 @@ def test_exec_still_enters_the_container_and_a_second_daemon_finds_its_group(gro
     subprocess.run([*runc, "run", "--detach", f"--bundle={tmp_path}", "node"], check=True)
     for name in ("first", "second"):
         subprocess.run([*runc, "exec", "node", sys.executable, "-c", _NEW_WORKER % name], check=True)
-        assert [int((group / name / each).read_text()) for each in ("memory.max", "cpu.weight")] == [
+        assert [int((group / name / each).read_text()) for each in ("memory.high", "cpu.weight")] == [
             1 << 26,
             100,
         ]

@@ -1,15 +1,21 @@
-"""A cgroup for a worker and its child processes. See decision 0016."""
+"""A cgroup for a worker and its child processes. See decisions 0016 and 0137."""
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
+import os
+import signal
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
+
+from juneau.linux.libc import pidfd_open, pidfd_send_signal
+from juneau.node.base.unix_sockets import readable
 
 log = logging.getLogger(__name__)
 
@@ -23,6 +29,14 @@ _OOM_SCORE: Final = "500"
 """A worker's `oom_score_adj`, so that it is killed before the node daemon when memory runs out."""
 _TRIES = 20
 _PAUSE_S = 0.05
+_MEMORY_CHECK_S = 0.5
+_TOLERATED_BYTES: Final = 1 << 20
+"""How far a group may be above `memory.high`. The kernel first charges a batch of pages, and only then
+reclaims or swaps out others, so a group that still fits is briefly above its limit.
+"""
+_RECLAIMABLE: Final = ("active_file", "inactive_file", "slab_reclaimable")
+"""The entries of `memory.stat` that the kernel can free without killing. Shared memory is in none of them."""
+_EXIT_S: Final = 5.0
 
 
 class ControlGroup:
@@ -31,7 +45,9 @@ class ControlGroup:
         self._name = name
         self._directories = set[Path]()
         self.has_oom_killed = False
-        """Whether the kernel has killed a process of the group for lack of memory. `close` sets it."""
+        """Whether a process of the group was killed for lack of memory. The kernel's own kills count only
+        after `close`.
+        """
 
     def create(self, memory_bytes: int) -> None:
         """Create the group with a memory limit and the default CPU weight, so that all its processes together
@@ -39,9 +55,13 @@ class ControlGroup:
 
         If a setting fails, that is only logged, once for each cause.
         """
+        # On cgroup v2, systemd may end the whole container if the kernel kills any process in it. So the
+        # kernel only throttles the group at its limit (memory.high), and `enforce_memory_limit` kills. The
+        # higher memory.max still holds while the daemon is too busy for that.
+        memory_v2 = {"memory.max": memory_bytes * 3 // 2, "memory.high": memory_bytes}
         for controller, v1, v2 in (
-            ("memory", ("memory.limit_in_bytes", memory_bytes), ("memory.max", memory_bytes)),
-            ("cpu", ("cpu.shares", 1024), ("cpu.weight", 100)),  # all its processes count as one
+            ("memory", {"memory.limit_in_bytes": memory_bytes}, memory_v2),
+            ("cpu", {"cpu.shares": 1024}, {"cpu.weight": 100}),  # all its processes count as one
         ):
             try:
                 parent = _group_of("self", controller)
@@ -53,9 +73,9 @@ class ControlGroup:
                 directory = parent / self._name
                 directory.mkdir(exist_ok=True)
                 self._directories.add(directory)
-                file, value = v2 if is_v2 else v1
-                with (directory / file).open("r+") as limit:
-                    limit.write(str(value))
+                for file, value in (v2 if is_v2 else v1).items():
+                    with (directory / file).open("r+") as limit:
+                        limit.write(str(value))
             except OSError as error:
                 _warn_once(controller, error.strerror or str(error))
 
@@ -66,6 +86,43 @@ class ControlGroup:
                 (directory / "cgroup.procs").write_text(str(pid))
         _prefer_as_oom_victim(pid)
 
+    async def enforce_memory_limit(self, worker: str) -> None:
+        """Kill the group's largest process whenever the group needs more than its limit, until cancelled.
+
+        `worker` is the name for the log. On cgroup v1 this returns at once, because the kernel kills there.
+        """
+        group = next((each for each in self._directories if (each / "memory.high").exists()), None)
+        if group is None:
+            return
+
+        while True:
+            await asyncio.sleep(_MEMORY_CHECK_S)
+            # After an error the next check tries again: a process may have exited, or descriptors are short.
+            with suppress(OSError):
+                if _is_out_of_memory(group):
+                    await self._kill_largest_process(group, worker)
+
+    async def _kill_largest_process(self, group: Path, worker: str) -> None:
+        pid = max(_processes(group), key=_resident_bytes, default=None)
+        if pid is None:
+            return
+
+        pidfd = pidfd_open(pid)
+        try:
+            if pid not in _processes(group):  # it has exited, and another process may have its id by now
+                return
+            size_mib = _resident_bytes(pid) >> 20
+            pidfd_send_signal(pidfd, signal.SIGKILL)
+            self.has_oom_killed = True
+            log.warning("worker %s is out of memory: killed its largest process (%d MiB)", worker, size_mib)
+
+            # Until the process has exited, its memory still counts, and a second process would be killed.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_EXIT_S):
+                    await readable(pidfd)
+        finally:
+            os.close(pidfd)
+
     def close(self) -> None:
         """Remove the group. Its processes must have exited."""
         for directory in self._directories:
@@ -74,11 +131,38 @@ class ControlGroup:
                 directory.rmdir()
 
 
+def _is_out_of_memory(group: Path) -> bool:
+    """Return whether a group of cgroup v2 would be above `memory.high` even without all its caches."""
+    limit = (group / "memory.high").read_text().strip()
+    if limit == "max":
+        return False
+    excess = int((group / "memory.current").read_text()) - int(limit) - _TOLERATED_BYTES
+    if excess <= 0:
+        return False
+    sizes = _read_counts(group / "memory.stat")
+    return excess > sum(sizes.get(name, 0) for name in _RECLAIMABLE)
+
+
+def _processes(group: Path) -> list[int]:
+    pids = map(int, (group / "cgroup.procs").read_text().split())
+    return [pid for pid in pids if pid]  # a process outside our PID namespace is listed as 0
+
+
+def _resident_bytes(pid: int) -> int:
+    try:
+        return int((_PROC / str(pid) / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except (FileNotFoundError, ProcessLookupError):  # it has just exited
+        return 0
+
+
+def _read_counts(file: Path) -> dict[str, int]:
+    return {name: int(count) for name, count in map(str.split, file.read_text().splitlines())}
+
+
 def _count_oom_kills(group: Path) -> int:
     for name in ("memory.events", "memory.oom_control"):  # of v2 and of v1
         with suppress(OSError):
-            counts = dict(line.split() for line in (group / name).read_text().splitlines())
-            return int(counts.get("oom_kill", 0))
+            return _read_counts(group / name).get("oom_kill", 0)
     return 0
 
 

@@ -51,6 +51,8 @@ class ProcessLauncher:
             group = ControlGroup(tap.name)
             resources.callback(group.close)
             await in_thread(lambda: group.create(sandbox.memory_bytes))
+            enforcement = asyncio.create_task(group.enforce_memory_limit(self._config.name))
+            resources.callback(enforcement.cancel)
             config = self._config._replace(sandbox=sandbox)
             process = await self.spawn(config, tap, resources, on_started=group.add)
         process.cgroup = group
