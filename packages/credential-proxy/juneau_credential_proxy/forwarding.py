@@ -88,7 +88,7 @@ class Exchange:
         ]
         if request.method == WEBSOCKET:
             headers += _UPGRADE
-        return h11.Request(method=request.head.method, target=request.head.target, headers=headers)
+        return h11.Request(method=request.head.method, target=request.target, headers=headers)
 
     async def _upload(self) -> None:
         while type(event := await self._client.receive(flushing=self._server)) is h11.Data:

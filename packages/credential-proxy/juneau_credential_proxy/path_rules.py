@@ -1,8 +1,8 @@
 """Decides whether a request's path matches a pattern, however the upstream server reads that path.
 
 Servers differ in whether they decode `%2F`, resolve `..`, merge slashes or cut a segment at `;`. The proxy
-forwards the path unchanged. So it refuses a path that a server may restructure, and a pattern must match
-both the encoded and the decoded path.
+forwards the very path that it has judged. So it refuses a path that a server may restructure, and a pattern
+must match both the encoded and the decoded path.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from juneau_credential_proxy.rules_file import METHODS, WEBSOCKET
 _MOST_HEADERS: Final = 128
 _FRAMING_HEADERS: Final = (b"content-length", b"transfer-encoding")
 _END_OF_HEAD: Final = re.compile(b"\n\r?\n")
+_SINGLE_DOT: Final = re.compile(r"/\.(?=/)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,8 @@ class CheckedRequest:
     method: str
     """The method by which rules name the request. For a WebSocket, that is WEBSOCKET."""
     path: RequestPath
+    target: bytes
+    """The path and the query that the server gets."""
     framing: Headers
     """The header that says how long the body is, if the request has one."""
 
@@ -75,8 +78,13 @@ def check(head: h11.Request, host: str) -> CheckedRequest:
 
     if b"#" in head.target:
         raise Refusal(Reason.BAD_REQUEST, "the request's target has a fragment (#)")
+    # apt asks a flat repository for /./Packages. Neither the rules nor the server get that segment, so they
+    # cannot disagree on it.
+    text = _SINGLE_DOT.sub("", path_text(head))
+    _, question_mark, query = head.target.partition(b"?")
+    target = text.encode("latin-1") + question_mark + query
     try:
-        path = parse_path(path_text(head))
+        path = parse_path(text)
     except AmbiguousPath as error:
         raise Refusal(Reason.BAD_REQUEST, f"no rule can judge this path, because {error}") from None
 
@@ -90,7 +98,7 @@ def check(head: h11.Request, host: str) -> CheckedRequest:
     if method == "GET" and headers.get(b"upgrade") == b"websocket":
         method = WEBSOCKET
 
-    request = CheckedRequest(head, headers, method, path, framing)
+    request = CheckedRequest(head, headers, method, path, target, framing)
     if method == WEBSOCKET and request.has_body:
         raise Refusal(Reason.BAD_REQUEST, "the request for a WebSocket has a body")
     return request

@@ -105,6 +105,7 @@ def test_a_later_tenant_of_the_same_name_does_not_inherit_a_pinned_rule(world):
     [
         *("../bank", "%2e%2e/bank", "..%2fbank", "%252e%252e/bank", ".", "..%20/bank"),
         *("..;/bank", "..%5cbank", "..\\bank", "/x", "%2fx", "x%00", "x%0a", "x%3f", "x#y", "x?a#y", "%zz"),
+        *("./../bank", ".././bank", ".//x", "./.", "%2e/x"),
         "%c0%ae%c0%ae/bank",  # overlong UTF-8 for ..
         "%ef%bc%8e%ef%bc%8e/bank",  # fullwidth dots
         "a%ef%bc%8fb",  # a fullwidth slash
@@ -114,6 +115,24 @@ def test_a_later_tenant_of_the_same_name_does_not_inherit_a_pinned_rule(world):
 def test_an_ambiguous_path_is_refused(world, rest):
     assert world.call(f"/shop/{rest}").status == 400
     assert world.server.connections == 0
+
+
+@pytest.mark.parametrize(
+    ("sent", "forwarded"),
+    [
+        ("/shop/./Packages", "/shop/Packages"),  # as apt asks a flat repository
+        ("/./shop/././.a./?b=/./", "/shop/.a./?b=/./"),
+        ("/shop/./x?", "/shop/x?"),
+    ],
+)
+def test_the_server_gets_no_single_dot_segment(world, sent, forwarded):
+    assert world.call(sent).status == 200
+    assert world.server.heads[-1].startswith(f"GET {forwarded} HTTP/1.1\r\n".encode())
+
+
+def test_a_single_dot_does_not_count_as_a_segment_of_a_pattern(world):
+    world.set_rules(rule(allow=["GET /shop/*/issues"]))
+    assert world.call("/shop/./issues").status == 403
 
 
 @pytest.mark.parametrize(
