@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 import h11
 
 LARGEST_HEAD: Final = 32 * 1024
-"""The most bytes of a request line or a status line together with the headers."""
+"""The most bytes of a request line or a status line, the headers, and the empty line after them."""
+END_OF_HEAD: Final = re.compile(b"\n\r?\n")
 BUFFER_BYTES: Final = 64 * 1024
 """The size of each buffer on a body's way. By default they would hold 3 MiB for a Pod that does not read."""
 _LARGE_READ: Final = 8 * 1024
@@ -27,6 +29,10 @@ class ConnectionFailed(Exception):
         super().__init__()
         self.connection = connection
         self.is_malformed = is_malformed
+
+
+class AnswerHeadTooLarge(ConnectionFailed):
+    """The head of a server's answer has more than LARGEST_HEAD bytes."""
 
 
 class HttpConnection:
@@ -90,8 +96,18 @@ class HttpConnection:
         self._has_read_eof = not data
         self.parser.receive_data(data)
 
+    def is_head_too_large(self) -> bool:
+        """Whether the unparsed bytes begin with a head above the limit.
+
+        h11 limits only an incomplete head, so its result depends on how the bytes were split into reads.
+        """
+        data = self.parser.trailing_data[0]
+        return len(data) > LARGEST_HEAD and not END_OF_HEAD.search(data, 0, LARGEST_HEAD)
+
     def parsed_event(self) -> h11.Event | None:
         """Return the next event, or None if that needs further bytes."""
+        if self.parser.their_state is h11.SEND_RESPONSE and self.is_head_too_large():
+            raise AnswerHeadTooLarge(self)
         try:
             event = self.parser.next_event()
         except h11.RemoteProtocolError:

@@ -9,14 +9,18 @@ from typing import Final
 import h11
 
 from juneau_credential_proxy.headers import Headers, MessageHeaders
-from juneau_credential_proxy.http_connection import LARGEST_HEAD, ConnectionFailed, HttpConnection
+from juneau_credential_proxy.http_connection import (
+    END_OF_HEAD,
+    LARGEST_HEAD,
+    ConnectionFailed,
+    HttpConnection,
+)
 from juneau_credential_proxy.path_rules import AmbiguousPath, RequestPath, parse_path
 from juneau_credential_proxy.refusal import Reason, Refusal
 from juneau_credential_proxy.rules_file import METHODS, WEBSOCKET
 
 _MOST_HEADERS: Final = 128
 _FRAMING_HEADERS: Final = (b"content-length", b"transfer-encoding")
-_END_OF_HEAD: Final = re.compile(b"\n\r?\n")
 _SINGLE_DOT: Final = re.compile(r"/\.(?=/)")
 
 
@@ -43,8 +47,8 @@ async def read_head(client: HttpConnection) -> h11.Request:
         await client.fill_parser()
     while True:
         # h11 would parse any number of headers at once, while all VPCs wait.
-        head = _END_OF_HEAD.split(client.parser.trailing_data[0], maxsplit=1)[0]
-        if len(head) > LARGEST_HEAD or head.count(b"\n") > _MOST_HEADERS:
+        head = END_OF_HEAD.split(client.parser.trailing_data[0], maxsplit=1)[0]
+        if client.is_head_too_large() or head.count(b"\n") > _MOST_HEADERS:
             limits = f"{LARGEST_HEAD // 1024} KiB or {_MOST_HEADERS} lines"
             raise Refusal(Reason.LARGE_HEADER, f"the request's header has more than {limits}")
 

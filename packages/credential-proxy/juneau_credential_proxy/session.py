@@ -17,7 +17,12 @@ from juneau_credential_proxy import request_checks, upstream
 from juneau_credential_proxy.call_log import CallLog, CallRecord
 from juneau_credential_proxy.configuration import Configuration, Rule
 from juneau_credential_proxy.forwarding import Exchange
-from juneau_credential_proxy.http_connection import ConnectionFailed, HttpConnection
+from juneau_credential_proxy.http_connection import (
+    LARGEST_HEAD,
+    AnswerHeadTooLarge,
+    ConnectionFailed,
+    HttpConnection,
+)
 from juneau_credential_proxy.quotas import VpcQuota
 from juneau_credential_proxy.refusal import Reason, Refusal
 from juneau_credential_proxy.request_checks import CheckedRequest
@@ -206,6 +211,9 @@ class Session:
         exchange = Exchange(self._client, server, request, rule, record, self._vpc.draining)
         try:
             await exchange.run()
+        except AnswerHeadTooLarge:
+            cause = f"the answer of {self._host} has a header of more than {LARGEST_HEAD // 1024} KiB"
+            raise Refusal(Reason.UPSTREAM, cause) from None
         except ConnectionFailed as failure:
             if failure.connection is self._client:
                 if failure.is_malformed:

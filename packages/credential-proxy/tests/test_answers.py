@@ -85,6 +85,23 @@ def test_an_answer_that_could_hide_the_key_is_refused(world, answer):
     assert KEY not in refusal.raw
 
 
+@pytest.mark.parametrize("before", [b"", b"HTTP/1.1 103 Early Hints\r\n\r\n"], ids=["alone", "after hints"])
+@pytest.mark.parametrize("first_piece", [100, 32_767, 200_000])
+@pytest.mark.parametrize("size", [32_768, 32_769, 50_000, 99_000])
+def test_the_header_of_an_answer_may_have_exactly_32_kib(world, size, first_piece, before):
+    body = bytes(40_000)  # it arrives with the header, and must not count
+    head = b"HTTP/1.1 200 OK\r\nContent-Length: 40000\r\nX: ".ljust(size - 4, b"a") + b"\r\n\r\n"
+    data = head + body
+    world.server.answer = in_pieces(before + data[:first_piece], data[first_piece:])
+    answer = world.call()
+    if size == 32_768:
+        assert (answer.status, answer.body) == (200, body)
+    else:
+        cause = f"the answer of {HOST} has a header of more than 32 KiB"
+        assert (answer.status, answer.text) == (502, f"credential-proxy: {cause}\n")
+        assert world.lines()[0]["error"] == cause
+
+
 @pytest.mark.parametrize(("method", "status"), [("HEAD", 200), ("GET", 304)])
 def test_an_answer_without_a_body_keeps_its_length_and_encoding(world, method, status):
     world.server.answer = b"HTTP/1.1 %d X\r\nContent-Length: 99\r\nContent-Encoding: gzip\r\n\r\n" % status

@@ -381,3 +381,9 @@ def test_the_next_address_of_a_host_is_tried_if_one_is_unreachable(world, names,
     assert text in world.run(call(request(host=OTHER_HOST), OTHER_HOST)).text
     [line] = world.lines()
     assert line["ms"] // 1000 == seconds
+
+
+@pytest.mark.parametrize(("size", "status"), [(32_768, 200), (32_769, 431)])
+def test_the_header_of_a_request_may_have_exactly_32_kib(world, size, status):
+    padding = "b" * (size - len(request("/shop/x", "A: ")))
+    assert world.call("/shop/x", f"A: {padding}").status == status
