@@ -29,12 +29,14 @@ jobs:
           - test-gvisor
           - test-kernels
           - test-arm64
+          - test-vm
           - e2e
           - e2e-api
           - e2e-policy
           - e2e-cluster-policy
           - e2e-operator
           - e2e-cilium
+          - e2e-vm
           - e2e-kind-all
           - foreign
           - fuzz

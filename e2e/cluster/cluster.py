@@ -115,7 +115,7 @@ class Cluster(Client):
             plane.start()
             scheduler = plane.kubeconfig("system:kube-scheduler")
             plane.run("kube-scheduler", f"--kubeconfig={scheduler}", "--leader-elect=false")
-            self.apply(*map(_node, self.nodes))
+            self.apply(*(node_object(node.name, node.number) for node in self.nodes))
             self.kubectl("apply", "--server-side", "-f", str(_DNS))
             for each in prepared:
                 each.result()
@@ -149,8 +149,8 @@ class Cluster(Client):
             file.chmod(0o755)
 
 
-def _node(node: Node) -> dict[str, Any]:
+def node_object(name: str, number: int) -> dict[str, Any]:
     """Return the object that kubelet would create, with the range for the node's Pods."""
-    cidr = str(network.pods(node.number))
+    cidr = str(network.pods(number))
     spec = {"podCIDR": cidr, "podCIDRs": [cidr]}
-    return {"apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name}, "spec": spec}
+    return {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": spec}

@@ -70,6 +70,10 @@ class Network:
             )
         _ip(self.enter, *routes.values())
 
+    def add_tap(self, name: str) -> None:
+        """Add a port for a virtual machine, whose emulator must run in this namespace."""
+        _ip(self.enter, f"tuntap add {name} mode tap", f"link set {name} master switch up")
+
     def end(self) -> None:
         self._holder.kill()
         self._holder.communicate()

@@ -25,7 +25,7 @@ class Node(Machine):
         self.address = network.address(number)
 
     def configure_bridge(self) -> None:
-        self.write("/etc/cni/net.d/10-bridge.conflist", _cni(self.number))
+        self.write("/etc/cni/net.d/10-bridge.conflist", cni_config(self.number))
 
     def prepare(self, images: Iterable[Path]) -> None:
         """Start containerd with these images, which are archives."""
@@ -48,7 +48,7 @@ class Node(Machine):
         """Start kubelet with the kubeconfig `kubelet`."""
         for source in (kubelet, authority):
             self.write(f"/etc/kubernetes/{source.name}", source.read_text())
-        self.write("/etc/kubernetes/kubelet.json", _kubelet(f"/etc/kubernetes/{authority.name}"))
+        self.write("/etc/kubernetes/kubelet.json", kubelet_config(f"/etc/kubernetes/{authority.name}"))
         self.start(
             "kubelet",
             "--config=/etc/kubernetes/kubelet.json",
@@ -59,7 +59,7 @@ class Node(Machine):
     def start_kube_proxy(self, kubeconfig: Path) -> None:
         path = f"/etc/kubernetes/{kubeconfig.name}"
         self.write(path, kubeconfig.read_text())
-        self.write("/etc/kubernetes/proxy.json", _proxy(path))
+        self.write("/etc/kubernetes/proxy.json", proxy_config(path))
         self.start("kube-proxy", "--config=/etc/kubernetes/proxy.json")
 
     def write(self, path: str, content: str | dict[str, Any]) -> None:
@@ -69,7 +69,7 @@ class Node(Machine):
         file.write_text(content if isinstance(content, str) else json.dumps(content))
 
 
-def _kubelet(authority: str) -> dict[str, Any]:
+def kubelet_config(authority: str) -> dict[str, Any]:
     space = {"nodefs.available": "1%", "nodefs.inodesFree": "1%", "imagefs.available": "1%"}
     return {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -87,7 +87,7 @@ def _kubelet(authority: str) -> dict[str, Any]:
     }
 
 
-def _proxy(kubeconfig: str) -> dict[str, Any]:
+def proxy_config(kubeconfig: str) -> dict[str, Any]:
     return {
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
@@ -99,7 +99,7 @@ def _proxy(kubeconfig: str) -> dict[str, Any]:
     }
 
 
-def _cni(number: int) -> dict[str, Any]:
+def cni_config(number: int) -> dict[str, Any]:
     addresses = {
         "type": "host-local",
         "ranges": [[{"subnet": str(network.pods(number))}]],

@@ -7,25 +7,17 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import yaml
 
-from bench.peers.encrypted_nodes import kernel_has_wireguard, wireguard_go
-from juneau.node import CONTROL
-from juneau.node.linux.wireguard import Tunnel
-from juneau.packetplane import PlaneSettings
 from tests.docs.doc_blocks import ROOT, block
 from tests.e2e import node_state, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.earlier_release import list_objects
 from tests.e2e.faults import plugin
+from tests.e2e.wireguard import SOCKETS_OF_WIREGUARD_GO, TUNNEL, with_wireguard
 from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]
 
 GUIDE = "docs/operate/encryption.md"
-TUNNEL = Tunnel(PlaneSettings(), CONTROL)
-SOCKETS_OF_WIREGUARD_GO = {
-    "extraVolumes": [{"name": "wg", "hostPath": {"path": "/var/run/wireguard", "type": "DirectoryOrCreate"}}],
-    "extraVolumeMounts": [{"name": "wg", "mountPath": "/run/wireguard"}],
-}
 CAPTURE = """
 import select, socket, sys
 link = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
@@ -49,28 +41,6 @@ port.bind(("", 14790))
 print("started", flush=True)
 sys.stdin.read()
 """
-
-
-@contextmanager
-def with_wireguard(cluster):
-    """Yield a function that provides WireGuard again on the nodes whose daemon has removed it."""
-    if kernel_has_wireguard():
-        yield lambda: None
-        return
-    if cluster.nodes[0].run("wireguard-go", "--version", check=False).returncode:
-        pytest.skip("the kernel has no WireGuard, and kind's nodes have no wireguard-go")
-
-    def provide():
-        for node, stack in stacks.items():
-            has_it = f"ip link show {TUNNEL.name} || test -e {TUNNEL.netns}"
-            if node.run("sh", "-c", has_it, check=False).returncode:
-                stack.close()
-                stack.enter_context(wireguard_go(node.enter, TUNNEL.name))
-
-    with ExitStack() as cleanup:
-        stacks = {node: cleanup.enter_context(ExitStack()) for node in cluster.nodes}
-        provide()
-        yield provide
 
 
 @contextmanager
