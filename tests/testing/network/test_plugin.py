@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from juneau.netstack.wire import pcapng
+from juneau.services.hosting.server_shutdown import Shutdowns
 
 pytest_plugins = ["pytester"]
 
@@ -28,6 +29,14 @@ def send_in(net, size):
     net.host("server")
     net.run(send(size), on=net.host("client"))
 """
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _patched_web_servers():
+    """A process's first service adds an import hook that patches web servers. pytester restores
+    `sys.meta_path` after each run, so later tests would lack a hook that was added in such a run.
+    """
+    Shutdowns()
 
 
 def run(pytester: pytest.Pytester, tests: str, *options: str) -> pytest.RunResult:
