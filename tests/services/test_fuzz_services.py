@@ -60,7 +60,7 @@ TARGETS = {
         with_upstream("proxy", allow=[f"{WEB}:80"]),
     ),
     "hello": (f"{ROOT}/examples/hello.py:Hello", [b"GET / HTTP/1.1\r\n\r\n"], {}),
-    "greet": (f"{ROOT}/examples/greet.py:handle", [b"GET / HTTP/1.0\r\n\r\n"], {"tcp": 80}),
+    "caller": (f"{ROOT}/examples/caller.py:handle", [b"hi\n"], {"tcp": 7000}),
     "tally": (f"{ROOT}/examples/tally/tally.py:Tally", [b"ann\n", b"ann\n"], {}),
     # Without the upgrade: websockets raises UnicodeEncodeError when it refuses a header that is not ASCII.
     "asgi": (f"{ROOT}/examples/asgi_app.py:app", HTTP[:1], {}),
