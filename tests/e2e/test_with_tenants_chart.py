@@ -34,7 +34,9 @@ def install(cluster, *options):
 
 
 def uninstall(cluster):
-    return helm(cluster, "uninstall", NAME, "--wait", "--ignore-not-found")
+    output = helm(cluster, "uninstall", NAME, "--wait", "--ignore-not-found")
+    cluster.kubectl("wait", "--for=delete", f"namespace/{NAME}")  # Helm 4.2.0 sometimes returns before that
+    return output
 
 
 def leftovers(cluster):

@@ -114,6 +114,8 @@ def printed(juneau, release, folder, tmp_path_factory):
     yield follow(juneau, "tenant", GUIDE, then=steps, folder=folder)
 
     helm(juneau, "uninstall", "ada", "bob", "--ignore-not-found")
+    juneau.kubectl("wait", "--for=delete", "namespace/ada", "namespace/bob")
+    juneau.kubectl("delete", "namespace", "juneau-tenants")  # Helm keeps one that it has created
     juneau.kubectl("delete", "-n=default", "pod/stand-in", "service/stand-in", "secret/stand-in")
     juneau.kubectl("delete", "-n=juneau-system", "secret/credential-proxy")
 
