@@ -228,6 +228,12 @@ def patch_stream_writer(streams: Any) -> Iterator[Patch]:
                 is_of_uvloop = type(writer.transport).__module__.startswith("uvloop")
                 if not (is_of_uvloop and writer.transport.is_closing()):
                     raise  # a mistake of the program, such as a write after `write_eof`
+            except (AttributeError, TypeError):
+                # In some versions of Python, such as 3.13.5, `writelines` of asyncio's own transport uses
+                # attributes that the loss of the connection has set to None.
+                is_of_asyncio = type(writer.transport).__module__ == "asyncio.selector_events"
+                if not (is_of_asyncio and real.__name__ == "writelines" and writer.transport.is_closing()):
+                    raise
 
         return write
 
