@@ -55,3 +55,8 @@ def follow(
     if done.returncode:
         raise RuntimeError(f"{page}, {marker}: {done.stdout}")
     return done.stdout
+
+
+def helm_command(cluster):
+    """Return the command that runs Helm on the cluster, for a call that the manual does not have."""
+    return [*cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}"]

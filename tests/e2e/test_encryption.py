@@ -9,7 +9,7 @@ import yaml
 
 from tests.docs.doc_blocks import ROOT, block
 from tests.e2e import node_state, traffic
-from tests.e2e.doc_commands import follow
+from tests.e2e.doc_commands import follow, helm_command
 from tests.e2e.earlier_release import list_objects
 from tests.e2e.faults import plugin
 from tests.e2e.wireguard import SOCKETS_OF_WIREGUARD_GO, TUNNEL, with_wireguard
@@ -99,7 +99,7 @@ def test_a_taken_port_stops_the_rollout_at_the_first_node_and_a_rollback_leaves_
 
     values = tmp_path / "values.yaml"
     values.write_text(yaml.safe_dump({"node": {"encryption": "optional", **SOCKETS_OF_WIREGUARD_GO}}))
-    helm = *cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}", "-n=juneau-system"
+    helm = *helm_command(cluster), "-n=juneau-system"
     upgrade = *helm, "upgrade", "juneau", ROOT / "deploy/chart", "--reuse-values", f"--values={values}"
 
     with ExitStack() as stack:

@@ -8,6 +8,7 @@ import pytest
 from juneau.control.api.conversion.storage_keys import key_of
 from juneau.control.api.resources import Vpc
 from tests.docs.doc_blocks import ROOT
+from tests.e2e.doc_commands import helm_command
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
 from tests.timing.waiting import wait_until, wait_until_gone
@@ -21,7 +22,7 @@ ALL_VALUES = "--set=egress.enabled=true,apiServer=true,routed.cidr=100.80.7.0/24
 
 
 def helm(cluster, *arguments):
-    command = [*cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}", *arguments]
+    command = [*helm_command(cluster), *arguments]
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if done.returncode:
         raise RuntimeError(done.stdout)

@@ -15,7 +15,7 @@ from juneau.control.api.conversion.storage_keys import key_of
 from juneau.control.api.resources import Vpc
 from tests.docs.doc_blocks import ROOT, block
 from tests.e2e import faults, greeting_service, images, traffic
-from tests.e2e.doc_commands import follow
+from tests.e2e.doc_commands import follow, helm_command
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
 from tests.programs.credential_proxy_package import GUIDE, SOURCE, install
@@ -101,7 +101,7 @@ def daemons(cluster):
 
 
 def helm(cluster, *arguments):
-    command = [*cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}", *arguments]
+    command = [*helm_command(cluster), *arguments]
     subprocess.run([*command, "--namespace=juneau-tenants", "--wait"], check=True)
 
 

@@ -5,6 +5,7 @@ import subprocess
 import pytest
 
 from tests.docs.doc_blocks import ROOT
+from tests.e2e.doc_commands import helm_command
 from tests.e2e.earlier_release import wait_for_rollouts
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
@@ -17,7 +18,7 @@ EVENTS = "events", "-n=default", "--field-selector=reason=CniBinDirWrong"
 
 
 def set_directory(cluster, directory):
-    helm = *cluster.enter, ROOT / "scripts/helm", f"--kubeconfig={cluster.kubeconfig}", "-n=juneau-system"
+    helm = *helm_command(cluster), "-n=juneau-system"
     values = "--reuse-values", f"--set=node.cniBinDir={directory}"
     subprocess.run([*helm, "upgrade", "juneau", ROOT / "deploy/chart", *values], check=True)
 
