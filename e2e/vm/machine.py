@@ -17,7 +17,7 @@ from e2e.cluster.network import Network
 
 TIMEOUT_S: Final = 1200
 """For a boot or a command. Emulation is 10 to 20 times slower than the real machine, which may be busy."""
-_ENDS_WITH_US: Final = ("setpriv", "--pdeathsig", "KILL")
+_KILL_ON_PARENT_DEATH: Final = ("setpriv", "--pdeathsig", "KILL")
 
 
 class Session(Host):
@@ -132,7 +132,7 @@ class VirtualMachine:
     def _start(self, *command: str) -> subprocess.Popen[bytes]:
         """Start a process in the switch's namespace. It runs until the end of the `with` block."""
         process = subprocess.Popen(
-            [*_ENDS_WITH_US, *self._switch.enter, *command],
+            [*_KILL_ON_PARENT_DEATH, *self._switch.enter, *command],
             stdin=subprocess.DEVNULL,
             env=os.environ | {"TMPDIR": str(self._folder)},  # for QEMU's changes to the disk
         )
