@@ -17,7 +17,7 @@ from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
 from tests.e2e.objects import ours
 
-EARLIER: Final = "5780d6056e958dcc76e39db8c56a6c919b456a5b"
+EARLIER: Final = "8a86ddf667de885ad0c20925e2f476a83b70e53a"
 BEFORE_EGRESS_ADDRESSES: Final = "be642acb2176a66ff92040772fc88d139ab84be7"  # 0.6.0
 BEFORE_ROUTED_SUBNETS: Final = "67f9699bdbc91ee8f98653d37ace97491ba5301a"  # 0.7.0
 BEFORE_ROUTERS: Final = "34e8d3acc12ce0ead9fa1e67f289753148d263b8"  # 0.8.0
