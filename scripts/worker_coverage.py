@@ -16,7 +16,10 @@ from typing import Final
 
 from coverage import Coverage
 
-_SANDBOXED: Final = {"juneau.node.workers.services.process", "juneau.node.workers.services.built_in_process"}
+_SANDBOXED: Final = {
+    "juneau.node.workers.sandboxed.process",
+    "juneau.node.workers.sandboxed.built_in_process",
+}
 
 
 def coverage_init(_registry: object, _options: Mapping[str, str]) -> None:

@@ -25,7 +25,7 @@ from juneau.base import package_env
 from juneau.linux import capabilities, landlock, seccomp
 from juneau.node.base.parent_death import signal_at_end
 from juneau.node.workers.memory_limit import MemoryLimit
-from juneau.node.workers.services.sandbox import PROCESSES
+from juneau.node.workers.sandboxed.sandbox import PROCESSES
 from juneau.node.workers.visible_files import ETC, WRITABLE, shown
 from juneau.services import isolation
 from juneau.services.hosting.process import prepare

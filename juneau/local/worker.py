@@ -42,7 +42,7 @@ from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.load import ServiceReference, load_package, packages
 from juneau.services.runtime import life_cycle, standalone
-from juneau.services.runtime.programs import StartAndStop
+from juneau.services.runtime.programs import StartStopProgram
 
 log = logging.getLogger(__name__)
 
@@ -303,7 +303,7 @@ def _has_traceback(record: logging.LogRecord) -> bool:
     While the service starts, this filters out other error records, because the parent reports a failed start.
     For a `VirtualService.start`, that report is the command's whole output.
     """
-    return bool(record.exc_info) and getattr(record, "juneau_program", "") != StartAndStop.__name__
+    return bool(record.exc_info) and getattr(record, "juneau_program", "") != StartStopProgram.__name__
 
 
 def _capture(fd: int) -> Observer:

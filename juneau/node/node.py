@@ -34,7 +34,7 @@ from juneau.node.linux.netns import run_inside
 from juneau.node.linux.probe_routes import Target
 from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.stacks import Stacks
-from juneau.node.workers.daemon.supervisor import Workers
+from juneau.node.workers.daemon.workers import Workers
 from juneau.node.workers.pod_identities import PodIdentities
 from juneau.packetplane import Nic, PlaneError, ReturnPath, StackInput
 from juneau.packetplane.plane import PacketPlane

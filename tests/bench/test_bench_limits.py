@@ -39,7 +39,7 @@ def test_each_limit_has_a_test_and_each_figure_a_limit():
 def test_a_missed_limit_fails_the_run(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     monkeypatch.setitem(limits.LIMITS, "worker.message", limits.Limit(0, "ms", "nothing is that fast"))
-    assert limits.main(["-p", "no:cacheprovider", "tests/node/workers/test_worker_session.py"]) == 1
+    assert limits.main(["-p", "no:cacheprovider", "tests/node/workers/test_channel_to_worker.py"]) == 1
     printed = capfd.readouterr().out
     assert re.search(r"^1 passed, \d+ deselected", printed, re.MULTILINE)
     assert "| 0 ms | MISSED | nothing is that fast |" in printed

@@ -16,8 +16,8 @@ import pytest
 
 from bench.rig.rig import LOOPS, Clock, Rig
 from bench.rig.workloads import STREAMS, Client, Handlers
-from juneau.node.workers.services.service_runner import _RemoteMaps
-from juneau.node.workers.services.view_replica import ViewReplica
+from juneau.node.workers.sandboxed.service_runner import _RemoteMaps
+from juneau.node.workers.sandboxed.view_replica import ViewReplica
 from juneau.services import Registry, VirtualService
 from juneau.services.runtime.service_manager import ServiceManager
 from tests.services.service_fakes import FakeStack, subnet, view

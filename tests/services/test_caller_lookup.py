@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from juneau.model.caller_addresses import MAX_AGE_S, RECENT_S, REUSE_DELAY_S, Call
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers.services.recent_calls import RecentCalls
+from juneau.node.workers.sandboxed.recent_calls import RecentCalls
 from juneau.services.caller_lookup import answers, http
 from juneau.services.caller_lookup.answers import PER_BACKEND, PER_CALLING_VPC, Quota
 

@@ -19,7 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from juneau.netstack.types import format_ip
 from juneau.node.workers.daemon.service_starts import ServedPort, ServiceStarts
 from juneau.services import VirtualService, VpcService, load_service, shared
-from juneau.services.runtime import leftovers
+from juneau.services.runtime import resource_cleanup
 from juneau.sockets.scope import current
 from juneau.testing.services import ServiceNetwork
 
@@ -295,9 +295,11 @@ class LifeCycles(RuleBasedStateMachine):
 def _quick_failures(monkeypatch):
     monkeypatch.setenv("JUNEAU_START_TIMEOUT_S", str(START_TIMEOUT_S))
     # These services have no globals, and pytest's own would take most of the time. See test_failed_starts.py.
-    monkeypatch.setattr(leftovers, "_modules", list)
+    monkeypatch.setattr(resource_cleanup, "_modules", list)
     monkeypatch.setattr(
-        leftovers, "_NO_USERS", (*leftovers._NO_USERS, ModuleType, FunctionType, type, logging.Logger)
+        resource_cleanup,
+        "_NO_USERS",
+        (*resource_cleanup._NO_USERS, ModuleType, FunctionType, type, logging.Logger),
     )
     monkeypatch.setattr(logging.getLogger("juneau"), "propagate", False)
     monkeypatch.setattr(logging, "lastResort", logging.NullHandler())

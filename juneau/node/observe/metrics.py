@@ -54,7 +54,7 @@ async def _packages_text(node: Node) -> bytes:
     `prometheus_client`, and of `juneau_package_metrics_problems`.
     """
     serving = {each.metrics: each.serving for each in node.workers.third_party if each.metrics}
-    reading = (reader.read(process.session if process else None) for reader, process in serving.items())
+    reading = (reader.read(process.channel if process else None) for reader, process in serving.items())
     families = []
     problems = {}
     for reader, found in zip(serving, await asyncio.gather(*reading), strict=True):

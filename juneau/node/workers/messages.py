@@ -1,7 +1,8 @@
 """What the node daemon and a worker send each other.
 
 The daemon sends a pickled `Command`. A `Report` is JSON, and the daemon checks each field: the worker runs
-third-party code. Both are always of the same release.
+third-party code. Both sides are of the same release, so the messages need no version: a daemon of a new
+release starts processes of its own, and a daemon adopts only those of its own supervisor.
 """
 
 from __future__ import annotations
@@ -48,23 +49,45 @@ _MOST_FD_MESSAGE_BYTES = 1 << 16
 _MOST_FDS = 32
 
 Change: TypeAlias = (
-    tuple[Literal["view"], dict[str, Any]]  # the fields of a new ClusterView; `items` and `synced` follow
+    # Begin a new ClusterView with these fields. "items" and "synced" follow.
+    tuple[Literal["view"], dict[str, Any]]
+    # Some of the objects of the new view.
     | tuple[Literal["items"], Sequence[Item]]
+    # The new view is complete.
     | tuple[Literal["synced"], None]
+    # An object was created or changed.
     | tuple[Literal["put"], Item]
+    # An object was deleted.
     | tuple[Literal["remove"], Item]
+    # New values of the view's fields with these names.
     | tuple[Literal["namespaces"], frozenset[str]]
     | tuple[Literal["tenancy"], Tenancy]
 )
+"""A message from the daemon that updates the worker's replica of the view."""
 Command: TypeAlias = (
     Change
-    | tuple[Literal["serve", "drain", "stop", "freeze", "thaw"]]  # frozen: it writes no map
-    | tuple[Literal["pod"], int, PodIdentity | None]  # ifindex
-    | tuple[Literal["gone", "barrier"], int]  # ifindex
+    # Begin to read packets from the TAP.
+    | tuple[Literal["serve"]]
+    # Tell the services that this process will exit.
+    | tuple[Literal["drain"]]
+    # Stop the services, and exit.
+    | tuple[Literal["stop"]]
+    # Stop or resume writing to BPF maps. Only the process of the built-in services gets these two.
+    | tuple[Literal["freeze", "thaw"]]
+    # The identity of the Pod behind the interface with this ifindex, or None if it is unknown.
+    | tuple[Literal["pod"], int, PodIdentity | None]
+    # The Pod's interface with this ifindex was removed.
+    | tuple[Literal["gone"], int]
+    # The echo of the worker's report "barrier", with the same ifindex.
+    | tuple[Literal["barrier"], int]
+    # New contents for the sandbox's resolv.conf.
     | tuple[Literal["nameservers"], Texts]
+    # Whether to send the daemon a copy of each packet, for a capture.
     | tuple[Literal["observe"], bool]
-    | tuple[Literal["ask"], int, str, tuple[object, ...]]  # number, what, arguments
+    # A diagnostic request: its number, its name, such as "status", and its arguments.
+    | tuple[Literal["ask"], int, str, tuple[object, ...]]
 )
+"""A message from the daemon to a worker."""
 FdCommand: TypeAlias = (
     tuple[Literal["attach", "maps", "prune"]] | tuple[Literal["path"], Nic] | tuple[Literal["no path"], int]
 )
@@ -76,23 +99,35 @@ of a Pod's interface. "no path" removes the interface with this ifindex, and "pr
 not sent again since "maps".
 """
 Report: TypeAlias = (
+    # The names of the services that the worker has loaded.
     tuple[Literal["services"], list[str]]
-    | tuple[Literal["vip", "port"], list[Any], bool]  # whether it is wanted
-    | tuple[Literal["followed"], int]  # the number of changes applied
-    | tuple[Literal["start"], int, int, str | None, list[Any]]  # see `ServiceStarts.update`
-    | tuple[Literal["answer"], int, list[object] | None]  # number; rows, or None after the last
+    # The worker requests (True) or releases (False) a virtual address or a port.
+    | tuple[Literal["vip", "port"], list[Any], bool]
+    # How many `Change` messages the worker has applied so far.
+    | tuple[Literal["followed"], int]
+    # A service is starting, has started or has failed in a VPC. `ServiceStarts.update` explains the fields.
+    | tuple[Literal["start"], int, int, str | None, list[Any]]
+    # Some rows of the response to the "ask" with this number, or None after the last row.
+    | tuple[Literal["answer"], int, list[object] | None]
+    # A packet has come from an unknown interface with this ifindex. The daemon echoes this message, and the
+    # echo tells the worker that it has read every earlier "pod" message.
     | tuple[Literal["barrier"], int]
-    | tuple[Literal["missed"], int, int]  # ifindex, packets that captures lack
+    # An ifindex, and how many of that interface's packets the worker has left out of a capture.
+    | tuple[Literal["missed"], int, int]
+    # Why the worker cannot run its services.
     | tuple[Literal["problem"], str]
+    # A source file of the services has changed, so `--reload` should start a successor.
     | tuple[Literal["outdated"]]
-    | tuple[Literal["usage", "exhausted"], str, int, int]  # see `Usage`
+    # A resource's name, the amount in use, and the limit. "exhausted" asks for a restart. See `Usage`.
+    | tuple[Literal["usage", "exhausted"], str, int, int]
 )
+"""A message from a worker to the daemon."""
 
 
 class Profile(NamedTuple):
     """How a process is started, confined and supervised. The defaults are for third-party code."""
 
-    program: str = "juneau.node.workers.services.process"
+    program: str = "juneau.node.workers.sandboxed.process"
     has_limits: bool = True
     """Whether the process's CPU, memory, open files and output are limited. A process with limits also ends
     when the daemon does.

@@ -1,4 +1,7 @@
-"""Runs servers that were not written for juneau, so that their sockets are in a VPC.
+"""Adapts servers that were not written for juneau, so that their sockets are in a VPC.
+
+This package does not bind or restart services. `ServiceHost` and `HostedService`, which do that, are in
+`juneau.services.runtime`.
 
 Start reading at `apps`, which makes a service of such a server, and then `open_servers`. The modules are:
 

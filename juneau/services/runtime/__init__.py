@@ -1,4 +1,6 @@
-"""Runs services: binds them in each Subnet, gives them their settings, and restarts them.
+"""`ServiceHost` and its parts, which bind services in each Subnet, give them settings, and restart them.
+
+The patches that let existing servers, such as uvicorn, run as services are in `juneau.services.hosting`.
 
 `service_host` and `registry` have the public classes, which pass their calls on. The work is done here:
 

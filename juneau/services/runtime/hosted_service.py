@@ -29,12 +29,12 @@ from juneau.services.hosting.routing import Router, Upstreams, parse
 from juneau.services.hosting.uvicorn_internals import connections as uvicorn_connections
 from juneau.services.runtime.background_tasks import BackgroundTasks
 from juneau.services.runtime.desired_bindings import DesiredBindings
-from juneau.services.runtime.leftovers import Leftovers, Sweeper
 from juneau.services.runtime.life_cycle import LifeCycle, Program, State
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 from juneau.services.runtime.per_vpc_objects import ObjectInVpc, SharedMembers, VpcObjects
 from juneau.services.runtime.port_table import PortTable
-from juneau.services.runtime.programs import Serve, StartAndStop
+from juneau.services.runtime.programs import ServeProgram, StartStopProgram
+from juneau.services.runtime.resource_cleanup import ResourceCollector, ScopeCleanup
 from juneau.sockets.scope import current
 
 ALL_VPCS: Final = ""
@@ -64,7 +64,7 @@ class Host(Interface):
     view: ClusterView
     ports: PortTable
     tasks: BackgroundTasks
-    sweeper: Sweeper
+    resource_collector: ResourceCollector
     on_start_deadline: Callable[[], None]
 
     def binder_for(self, hosted: HostedService, vpc: Vpc | None) -> Binder: ...
@@ -259,7 +259,7 @@ class HostedService:
         if self.objects is not None:  # its shared members are opened for its first VPC
             return
         if ALL_VPCS not in self.cycles:
-            self._start_for_worker(partial(StartAndStop, self.service))
+            self._start_for_worker(partial(StartStopProgram, self.service))
         await self.cycles[ALL_VPCS].wait_for_outcome()
 
     def place(self, subnets: Collection[str], desired: DesiredBindings) -> None:
@@ -308,7 +308,7 @@ class HostedService:
         self._stop_code_in(ALL_VPCS)
         await self.wait_stopped()
 
-    def _start_for_worker(self, make_program: Callable[[Leftovers], Program]) -> None:
+    def _start_for_worker(self, make_program: Callable[[ScopeCleanup], Program]) -> None:
         """Start the part of the service that runs once for all VPCs: its `start`, or its shared members.
 
         `make_program` gets the object that cleans up the tasks and sockets which that part leaves behind.
@@ -320,7 +320,7 @@ class HostedService:
         self.renew_readiness(ALL_VPCS)
 
         assert self._host.tasks.context is not None  # the host's first `update` has set it
-        program = make_program(Leftovers(servers, self._host.sweeper))
+        program = make_program(ScopeCleanup(servers, self._host.resource_collector))
         self._add_cycle(ALL_VPCS, program, self._host.tasks.context)
 
     def _start_in(self, vpc: Vpc) -> None:
@@ -329,12 +329,14 @@ class HostedService:
         if vpc.name in self.cycles:
             return
 
-        leftovers = Leftovers(servers, self._host.sweeper)  # cleans up tasks and sockets after a run
+        cleanup = ScopeCleanup(
+            servers, self._host.resource_collector
+        )  # cleans up tasks and sockets after a run
         program: Program
         if self.objects is not None:  # each VPC gets its own instance of the service
-            program = ObjectInVpc(self.objects, vpc, leftovers)
+            program = ObjectInVpc(self.objects, vpc, cleanup)
         else:  # one instance serves all VPCs, with a call of `serve` for each
-            program = Serve(self.service, vpc, leftovers, has_other_ports=bool(self.listeners(ALL_VPCS)))
+            program = ServeProgram(self.service, vpc, cleanup, has_other_ports=bool(self.listeners(ALL_VPCS)))
         self._add_cycle(vpc.name, program, self._context_of_vpcs())
 
     def _add_cycle(self, vpc: str, program: Program, context: Context) -> None:

@@ -27,7 +27,7 @@ from juneau.services.framework import CannotRun
 from juneau.services.hosting import native_servers
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.limits import GRACE_S, STOP_GRACE_S
-from juneau.services.runtime.leftovers import Leftovers
+from juneau.services.runtime.resource_cleanup import ScopeCleanup
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Program(ABC):
 
     servers: OpenServers
     """The scope in which the code runs."""
-    leftovers: Leftovers
+    cleanup: ScopeCleanup
     step: str
     """What runs now, for messages: "start shop in VPC blue"."""
     start_timeout_s: float | None
@@ -178,7 +178,7 @@ class LifeCycle:
             await self._program.servers.reset()
             self._report(State.FAILED, self._failure)
             await self._program.release(has_failed=True)
-            self._program.leftovers.warn_if_piling_up(self._program.step)
+            self._program.cleanup.warn_if_piling_up(self._program.step)
 
             # Sleep before the next attempt. `stop` and `wait_for_outcome` can end the sleep early.
             ran_s = self._loop.time() - began
@@ -241,7 +241,7 @@ class LifeCycle:
             if is_current() and self.state is State.STARTING:
                 self._cancel_timers()
                 self._failure = ""
-                self._program.leftovers.on_started()
+                self._program.cleanup.on_started()
                 self._report(State.RUNNING, "")
 
         # Make libraries that listen in C code, such as grpcio, raise an error: no Pod could reach them.

@@ -13,8 +13,8 @@ from juneau.services.framework import USE_DAEMONSET, VirtualService
 from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.runtime.inherited_context import context_for_vpcs
-from juneau.services.runtime.leftovers import Leftovers
 from juneau.services.runtime.life_cycle import Program, log
+from juneau.services.runtime.resource_cleanup import ScopeCleanup
 from juneau.sockets.scope import as_start
 
 NO_SERVER_YET: Final = (
@@ -23,17 +23,17 @@ NO_SERVER_YET: Final = (
 )
 
 
-class ForWorker(Program):
+class WorkerWideProgram(Program):
     """Code that runs once for all VPCs of a worker."""
 
     backoff = RESTARTS._replace(first_s=1.0)
 
-    def __init__(self, service: VirtualService, leftovers: Leftovers) -> None:
-        self.servers = leftovers.servers
+    def __init__(self, service: VirtualService, cleanup: ScopeCleanup) -> None:
+        self.servers = cleanup.servers
         self.step = f"start {service.name}"
         self.start_timeout_s = members.start_timeout_of(service)
         self._service = service
-        self.leftovers = leftovers
+        self.cleanup = cleanup
         self._context_before_start = self.servers.handler_context
         self._told_to_stop: asyncio.Event | None = None
 
@@ -58,7 +58,7 @@ class ForWorker(Program):
             self._told_to_stop.set()
 
 
-class StartAndStop(ForWorker):
+class StartStopProgram(WorkerWideProgram):
     async def run(self, started: Callable[[], None]) -> None:
         """Call the service's `start`, report success with `started`, and call its `stop` at shutdown."""
         # Servers that `start` opens are recorded in `self.servers`. Its outgoing sockets reach no Pod.
@@ -78,7 +78,7 @@ class StartAndStop(ForWorker):
 
     async def release(self, *, has_failed: bool) -> None:
         if has_failed:
-            await self.leftovers.free_unused()
+            await self.cleanup.free_unused()
 
     def describe(self, error: BaseException) -> str:
         return str(error) or repr(error)
@@ -87,24 +87,24 @@ class StartAndStop(ForWorker):
         return f"{self.step}: {self.describe(error)} (tried again soon)"
 
 
-class Serve(Program):
+class ServeProgram(Program):
     """A service's `serve` in one VPC. It has started when its first server is open."""
 
     def __init__(
-        self, service: VirtualService, vpc: Vpc, leftovers: Leftovers, *, has_other_ports: bool
+        self, service: VirtualService, vpc: Vpc, cleanup: ScopeCleanup, *, has_other_ports: bool
     ) -> None:
-        """Prepare to run `service.serve(vpc)`. `leftovers` cleans up tasks and sockets after a failure.
+        """Prepare to run `service.serve(vpc)`. `cleanup` cleans up tasks and sockets after a failure.
 
         `has_other_ports` tells whether the service also listens at ports that `serve` does not open.
         """
-        self.servers = leftovers.servers
+        self.servers = cleanup.servers
         self.step = f"serve {service.name} in VPC {vpc.name}"
         # The timeout limits the time until `serve` opens a server. With other ports, `serve` may be only
         # background work that never opens one, so it gets no timeout.
         self.start_timeout_s = None if has_other_ports else members.start_timeout_of(service)
         self._service = service
         self._vpc = vpc
-        self.leftovers = leftovers
+        self.cleanup = cleanup
 
     async def run(self, started: Callable[[], None]) -> None:
         """Run the service's `serve` for this VPC, and keep the servers that it opens until cancelled."""
@@ -124,7 +124,7 @@ class Serve(Program):
 
     async def release(self, *, has_failed: bool) -> None:
         if has_failed:
-            await self.leftovers.free_unused()
+            await self.cleanup.free_unused()
 
     def why_slow(self) -> str:
         return NO_SERVER_YET

@@ -45,8 +45,8 @@ from juneau.services.runtime.desired_bindings import (
     without_port,
 )
 from juneau.services.runtime.hosted_service import ALL_VPCS, HostedService
-from juneau.services.runtime.leftovers import Sweeper
 from juneau.services.runtime.registry import Registry, port_table_of
+from juneau.services.runtime.resource_cleanup import ResourceCollector
 from juneau.services.runtime.scope_binder import ScopeBinder
 from juneau.services.runtime.service_checks import check
 from juneau.services.runtime.status_report import StatusReport
@@ -102,7 +102,7 @@ class ServiceManager:
 
         self.ports = port_table_of(registry)
         self.tasks = BackgroundTasks()
-        self.sweeper = Sweeper(services, self.tasks.start, collect_garbage)
+        self.resource_collector = ResourceCollector(services, self.tasks.start, collect_garbage)
         self.services = {service.name: HostedService(service, self) for service in services}
         self.bindings = BindingTable(registry, self.services, self.tasks, self.update_soon)
         self.report = StatusReport(self.services, self.bindings, lambda: self.view, lambda: self.subnets)
@@ -397,7 +397,7 @@ class ServiceManager:
     async def close(self, *, has_grace: bool = False) -> None:
         async with self.update_lock:
             self.bindings.is_closed = True
-            self.sweeper.is_closed = True  # the end of the process frees the rest
+            self.resource_collector.is_closed = True  # the end of the process frees the rest
             self.drain_event.set()
             for hosted in self.services.values():
                 if hosted.objects is not None:

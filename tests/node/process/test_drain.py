@@ -98,7 +98,7 @@ def test_the_drain_of_a_replaced_worker(
                 return [["shop", 1], "invalid"] if now() < work_s else []
             return [{"state": "ESTABLISHED"}] * 2 if now() < connections_s else []
 
-        process = Mock(session=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
+        process = Mock(channel=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
         await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, drain_s)._drain(process)
         process.stop.assert_awaited_once()
 
@@ -128,7 +128,7 @@ def test_a_finished_connection_holds_no_drain_open(who, rows, waits, logged, cap
         if who == "daemon":
             await drain(node_with(lambda *_: rows), 20)
         else:
-            process = Mock(session=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
+            process = Mock(channel=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
             await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, 0)._drain(process)
 
     monkeypatch.setattr("juneau.node.workers.daemon.worker_diagnostics.version_of", str)

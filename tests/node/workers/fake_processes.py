@@ -30,7 +30,7 @@ class FakeProcess:
         self.child = Mock(pid=100 + number)
         self.tap = Mock()
         self.tap_ifindex = 200 + number
-        self.session = Mock(is_ready=False, send_view=AsyncMock(), ask=self._ask)
+        self.channel = Mock(is_ready=False, send_view=AsyncMock(), ask=self._ask)
         self.ended = asyncio.get_running_loop().create_future()
         self.answers = {"status": [], "oldest": [], "conns": [], "work": [], "counters": []}
 
@@ -53,7 +53,7 @@ class FakeProcess:
         return self.answers[what]
 
     def was_told(self, command):
-        return (command,) in [call.args[0] for call in self.session.write.call_args_list]
+        return (command,) in [call.args[0] for call in self.channel.write.call_args_list]
 
     def report(self, **changed):
         vars(self).update(changed)
@@ -61,7 +61,7 @@ class FakeProcess:
 
     def become_ready(self, *vpc_ids):
         self.requests = dict.fromkeys(map(port_in, vpc_ids))
-        self.session.is_ready = True
+        self.channel.is_ready = True
         self.report()
 
     def report_start(self, vpc_id, error):
@@ -79,7 +79,9 @@ class FakeProcess:
 
 
 class Rig:
-    def __init__(self, monkeypatch, *, reload=False, reloads_on_secret=False, has_network=True):
+    def __init__(
+        self, monkeypatch, *, reload=False, reloads_on_secret=False, has_network=True, package="shop"
+    ):
         self.processes = []
         self.started_at = []
         self.start_error = None
@@ -90,7 +92,7 @@ class Rig:
         monkeypatch.setattr(secret_files, "digest", lambda directory: self.secret)
         monkeypatch.setattr(secret_files, "in_thread", AsyncMock(side_effect=lambda work: work()))
         sandbox = Sandbox(1, Path("/no/such/place"), has_network=has_network, secret=Path("/no/such/secret"))
-        config = WorkerConfig(ServicePackage("shop", ()), sandbox, Mock(), {}, (), reload)
+        config = WorkerConfig(ServicePackage(package, ()), sandbox, Mock(), {}, (), reload)
         self.context = MagicMock(identities={}, assignments=[])
         self.context.plane.wake_clients = AsyncMock()
         self.worker = Worker(config._replace(reloads_on_secret=reloads_on_secret), self.context, 10)

@@ -11,7 +11,7 @@ from juneau.cli.third_party_service_flags import parse_cluster_dns
 from juneau.model.cluster import ClusterView, EndpointSlice, Service, SliceAddress
 from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.workers import nameservers
-from juneau.node.workers.daemon import supervisor
+from juneau.node.workers.daemon import workers as workers_module
 from juneau.node.workers.nameservers import ClusterDns, Texts
 from juneau.packetplane import PlaneSettings
 
@@ -81,9 +81,9 @@ def test_an_address_that_no_pod_could_use_is_refused(text, capsys):
 
 async def test_the_egress_rules_follow_the_service(monkeypatch):
     written = asyncio.Queue()
-    monkeypatch.setattr(supervisor, "in_thread", written.put)
+    monkeypatch.setattr(workers_module, "in_thread", written.put)
     view = ClusterView()
-    workers = supervisor.Workers(
+    workers = workers_module.Workers(
         Mock(settings=PlaneSettings()), Mock(), lambda: view, (), Mock(), RuleKeeper()
     )
     await workers._keep_rules()

@@ -22,9 +22,9 @@ from juneau.node.workers import messages
 from juneau.node.workers.daemon import metrics_reader
 from juneau.node.workers.daemon.metrics_reader import MetricsReader
 from juneau.node.workers.package_metrics import SUFFIXES, Quota, checked
-from juneau.node.workers.services.metrics_collector import MetricsCollector, collect
+from juneau.node.workers.sandboxed.metrics_collector import MetricsCollector, collect
 from juneau.node.workers.settings import Shard
-from tests.node.workers.worker_sessions import sessions
+from tests.node.workers.worker_channels import channels
 
 OURS = {"package": "shop", "worker": "1"}
 GOOD = [("family", "good", "gauge", "Help."), ("sample", "good", {}, 1)]
@@ -201,28 +201,28 @@ async def test_a_collector_that_raises_or_blocks_is_reported_and_the_event_loop_
 
 @asynccontextmanager
 async def worker():
-    """Yield a session, and a function that responds to its next request."""
-    async with sessions() as (session, reader, writer):
-        requests, listening = messages.read_all(reader), asyncio.create_task(session.listen())
+    """Yield a channel, and a function that responds to its next request."""
+    async with channels() as (channel, reader, writer):
+        requests, listening = messages.read_all(reader), asyncio.create_task(channel.listen())
 
         async def respond(*pieces):
             _, number, *_ = await anext(requests)
             for piece in (*pieces, None):
                 writer.write(messages.packed_json(("answer", number, piece)))
 
-        yield session, respond
+        yield channel, respond
         listening.cancel()
         await requests.aclose()
 
 
 async def test_a_late_worker_shows_its_previous_values_but_its_successor_does_not(monkeypatch):
     reader = MetricsReader("shop", Shard(1, 2))
-    async with worker() as (session, respond), worker() as (successor, _):
+    async with worker() as (channel, respond), worker() as (successor, _):
         monkeypatch.setattr(metrics_reader, "_WAIT_S", 60)
-        first, _ = await asyncio.gather(reader.read(session), respond(GOOD))
+        first, _ = await asyncio.gather(reader.read(channel), respond(GOOD))
         assert first.families[0].samples == {("good", 'package="shop",worker="2"'): 1}
         monkeypatch.setattr(metrics_reader, "_WAIT_S", 0)
-        assert await reader.read(session) == first
+        assert await reader.read(channel) == first
         assert await reader.read(successor) == ([], ["the worker has not responded yet"])
         await respond(GOOD)
         assert await reader.read(None) == ([], ["the worker does not run"])
@@ -231,10 +231,10 @@ async def test_a_late_worker_shows_its_previous_values_but_its_successor_does_no
 async def test_a_worker_that_sends_too_much_or_nothing_has_no_metrics(monkeypatch, caplog):
     reader = MetricsReader("shop", Shard(0, 16))
     monkeypatch.setattr(metrics_reader, "_WAIT_S", 60)
-    async with worker() as (session, respond):
-        found, _ = await asyncio.gather(reader.read(session), respond(GOOD, *[["x" * 30_000]] * 30))
+    async with worker() as (channel, respond):
+        found, _ = await asyncio.gather(reader.read(channel), respond(GOOD, *[["x" * 30_000]] * 30))
         assert found == ([], ["its response is too long"])
         monkeypatch.setattr(metrics_reader, "_COLLECT_S", 0.01)
         for _ in range(2):
-            assert await reader.read(session) == ([], ["it has not responded in 0.01 s"])
+            assert await reader.read(channel) == ([], ["it has not responded in 0.01 s"])
     assert len(caplog.messages) == 2

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from juneau.node.workers.services import resource_monitor
-from juneau.node.workers.services.resource_monitor import ResourceMonitor
+from juneau.node.workers.sandboxed import resource_monitor
+from juneau.node.workers.sandboxed.resource_monitor import ResourceMonitor
 from juneau.node.workers.worker_metrics import Resource, Usage, usage_from_json
 
 ERRORS = {

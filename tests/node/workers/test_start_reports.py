@@ -8,7 +8,7 @@ import pytest
 from juneau.model.ids import Protocol, ServiceId
 from juneau.node.workers.daemon.service_process_handle import ProcessHandle
 from juneau.node.workers.daemon.service_starts import ServedPort, ServiceStarts
-from juneau.node.workers.services.service_runner import ServiceRunner
+from juneau.node.workers.sandboxed.service_runner import ServiceRunner
 from juneau.services import Registry, VirtualService
 from juneau.services.runtime.service_manager import ServiceManager
 from tests.services.service_fakes import FakeMaps, FakeStack, subnet, view

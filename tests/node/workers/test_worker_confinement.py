@@ -16,9 +16,10 @@ from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId, Vip
 from juneau.node.linux.rule_keeper import RuleKeeper
 from juneau.node.node import Node
-from juneau.node.workers.daemon import supervisor, worker_lifecycle
+from juneau.node.workers.daemon import worker_lifecycle
+from juneau.node.workers.daemon import workers as workers_module
 from juneau.node.workers.messages import Profile, Sandbox
-from juneau.node.workers.services import sandbox
+from juneau.node.workers.sandboxed import sandbox
 from juneau.node.workers.settings import WorkerSettings
 from juneau.services.load import ServicePackage
 from juneau.services.runtime.registry import Registry
@@ -36,7 +37,7 @@ LAB = Path("/no/such/netns")
 def namespaces_entered(monkeypatch):
     """Record the namespace of each call to nftables, instead of making the call."""
     entered = []
-    monkeypatch.setattr(supervisor, "run_inside", lambda netns, work: entered.append(netns) or True)
+    monkeypatch.setattr(workers_module, "run_inside", lambda netns, work: entered.append(netns) or True)
     monkeypatch.setattr(worker_lifecycle.Worker, "start", lambda self, running: None)
     return entered
 
@@ -49,7 +50,7 @@ async def start(workers, netns):
 def workers_of(view, maps=None):
     registry = Registry(maps or Mock(), lambda vpc_id: None)
     plane = MagicMock(settings=NullPlane.settings)
-    return supervisor.Workers(plane, registry, lambda: view, (), Mock(by_ifindex={}), RuleKeeper())
+    return workers_module.Workers(plane, registry, lambda: view, (), Mock(by_ifindex={}), RuleKeeper())
 
 
 @pytest.mark.parametrize("netns", [LAB, None])
@@ -79,7 +80,7 @@ async def test_the_node_restores_the_rules_once_they_are_missing(namespaces_ente
     node = Node(NullPlane(), [])
     node.plane.handover = Mock()
     await start(node.workers, LAB)
-    monkeypatch.setattr(supervisor, "run_inside", lambda netns, work: are_there)
+    monkeypatch.setattr(workers_module, "run_inside", lambda netns, work: are_there)
     restored = await node.restore()
     await node.close()
     assert len(restored) == (0 if are_there else 1)

@@ -12,9 +12,9 @@ import pytest
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.workers import messages
-from juneau.node.workers.daemon import channel_to_worker as session_module
+from juneau.node.workers.daemon import channel_to_worker as channel_module
 from juneau.node.workers.daemon.channel_to_worker import CaptureSink, NoAnswer
-from tests.node.workers.worker_sessions import sessions
+from tests.node.workers.worker_channels import channels
 from tests.timing.waiting import WAIT_TIMEOUT_S
 
 VIP = Vip(TenantId(7, 9), IPv4Address("10.80.0.20"), Mac("02:00:0a:50:00:14"))
@@ -57,13 +57,13 @@ def test_an_invalid_field_of_a_port_is_refused(field: str, value: object):
 async def watched(*sent: bytes, is_capturing: bool = True) -> list[tuple[Any, ...]]:
     """Return the calls that a capture gets for these messages."""
     calls: list[tuple[Any, ...]] = []
-    async with sessions() as (session, _, writer):
-        session.observe(CaptureSink(lambda *args: calls.append(args), lambda *args: calls.append(args)))
+    async with channels() as (channel, _, writer):
+        channel.observe(CaptureSink(lambda *args: calls.append(args), lambda *args: calls.append(args)))
         if not is_capturing:
-            session.observe(None)
+            channel.observe(None)
         writer.writelines(sent)
         writer.write_eof()
-        await asyncio.wait_for(session.listen(), WAIT_TIMEOUT_S)
+        await asyncio.wait_for(channel.listen(), WAIT_TIMEOUT_S)
     return calls
 
 
@@ -90,22 +90,22 @@ async def test_nothing_is_shown_after_a_capture_has_ended(caplog: pytest.LogCapt
 
 
 async def test_rows_above_the_quota_of_an_answer_are_dropped(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(session_module, "_MOST_ROWS", 4)
-    async with sessions() as (session, reader, writer):
-        asking = asyncio.create_task(session.ask("connections"))
+    monkeypatch.setattr(channel_module, "_MOST_ROWS", 4)
+    async with channels() as (channel, reader, writer):
+        asking = asyncio.create_task(channel.ask("connections"))
         await reader.readexactly(1)
         for rows in ([1, 2], [3, 4], [5, 6], None):
             writer.write(messages.packed_json(("answer", 1, rows)))
         writer.write_eof()
-        await session.listen()
+        await channel.listen()
         assert await asking == [1, 2, 3, 4]
 
 
 async def test_a_request_fails_when_the_worker_exits():
-    async with sessions() as (session, reader, _):
-        asking = asyncio.create_task(session.ask("connections"))
+    async with channels() as (channel, reader, _):
+        asking = asyncio.create_task(channel.ask("connections"))
         await reader.readexactly(1)
-        session.close()
+        channel.close()
         with pytest.raises(NoAnswer, match="it has just exited"):
             await asking
 
@@ -113,11 +113,11 @@ async def test_a_request_fails_when_the_worker_exits():
 async def test_a_worker_that_does_not_read_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    monkeypatch.setattr(session_module, "_MOST_UNSENT", 1 << 20)
-    async with sessions() as (session, _, _):
+    monkeypatch.setattr(channel_module, "_MOST_UNSENT", 1 << 20)
+    async with channels() as (channel, _, _):
         for _ in range(32):
-            session.write(bytes(1 << 20))
-        await asyncio.wait_for(session.listen(), WAIT_TIMEOUT_S)
+            channel.write(bytes(1 << 20))
+        await asyncio.wait_for(channel.listen(), WAIT_TIMEOUT_S)
     assert caplog.messages == ["worker test does not read: it is disconnected"]
 
 

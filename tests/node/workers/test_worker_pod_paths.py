@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers.services.process import MOST_DEFERRED_BYTES, PodPaths
+from juneau.node.workers.sandboxed.process import MOST_DEFERRED_BYTES, PodPaths
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.dispatcher import Dispatcher
 from tests.node.node_fakes import view_of

@@ -18,7 +18,7 @@ import uvloop
 
 from juneau.node.workers.messages import WorkerConfig
 from juneau.node.workers.reload import Sources
-from juneau.node.workers.services.process import WorkerProcess
+from juneau.node.workers.sandboxed.process import WorkerProcess
 from juneau.packetplane import PlaneSettings
 
 

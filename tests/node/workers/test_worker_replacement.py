@@ -11,6 +11,7 @@ import pytest
 
 from juneau.node.workers.daemon.channel_to_worker import NoAnswer
 from juneau.node.workers.worker_metrics import Resource, Usage
+from juneau.services.load import BUILT_IN
 from juneau.services.runtime.registry import BindError
 from juneau.services.secret_files import NO_KEYS
 from juneau.testing.network import Network
@@ -205,6 +206,13 @@ async def test_a_changed_source_file_replaces_nothing_without_reload(rig):
     assert len(rig.processes) == 1
 
 
+@with_rig(package=BUILT_IN)
+async def test_a_drain_sees_the_handlers_of_the_built_in_services_too(rig):
+    process = await rig.serve_first(BLUE)
+    process.answers["work"] = [["dns", 7]]
+    assert await rig.worker.accepted_work() == {("dns", "7")}
+
+
 @with_rig(reload=True)
 async def test_a_successor_serves_after_a_trial_of_1_s_and_the_old_process_drains(rig):
     old = await rig.serve_first(BLUE)
@@ -395,7 +403,7 @@ async def test_counters_outlast_a_silent_or_malformed_answer_and_the_process(rig
 @with_rig()
 async def test_a_new_pod_waits_2_s_for_a_lagging_worker_and_the_next_pod_does_not(rig):
     process = await rig.serve_first(BLUE)
-    process.session.has_applied.return_value = False
+    process.channel.has_applied.return_value = False
     clock = asyncio.get_running_loop().time
     waits_s = []
     for _ in range(2):

@@ -62,13 +62,13 @@ async def test_a_process_with_heartbeats_is_not_blocked_while_its_response_is_th
 ):
     monkeypatch.setattr(cpu_aware_timeouts, "LONGEST_S", WAIT_TIMEOUT_S)
     owner, child = Mock(kill_after_s=600.0, profile=messages.Profile("")), Mock(pid=0)
-    # As a long garbage collection in the daemon does. The session then pauses for 1.9 s.
+    # As a long garbage collection in the daemon does. The channel then pauses for 1.9 s.
     owner.on_progress = lambda _: time.sleep(0.8)
     with ExitStack() as resources:
         connection, (channel, beats) = await Connection.open(resources, resources)
         process = ProcessHandle(owner, child, connection, 0, resources)
         beating = asyncio.create_task(send_heartbeats(beats))
-        asking = asyncio.create_task(process.session.ask("status"))
+        asking = asyncio.create_task(process.channel.ask("status"))
         for report in (("services", []), ("answer", 1, ["row"]), ("answer", 1, None)):
             os.write(channel, messages.packed_json(report))
         try:

@@ -51,7 +51,7 @@ _QUEUE_BYTES: Final = 16 << 20
 messages, so the daemon never waits for the process.
 """
 _PROFILE: Final = Profile(
-    "juneau.node.workers.services.built_in_process",
+    "juneau.node.workers.sandboxed.built_in_process",
     has_limits=False,
     reaches_node=True,
     bpf_commands=ELEMENT_COMMANDS,  # on the maps whose descriptors it has
@@ -147,10 +147,10 @@ class BuiltInWorker(Worker):
         process = self._processes.latest
         if problem or process is None:
             return problem
-        process.session.write(("serve",))
+        process.channel.write(("serve",))
         return await dns_self_test.run(process, self._plane.settings, self._context.view().domain)
 
-    take_over = Worker.serve  # the supervisor has called `verify`
+    take_over = Worker.serve  # `Workers` has called `verify`
 
     def _on_ready(self, process: ProcessHandle) -> None:
         """Promote the process without a trial. In a takeover, the self-test of `verify` takes its place."""
@@ -159,11 +159,11 @@ class BuiltInWorker(Worker):
     async def release(self) -> None:
         await super().release()
         if self.serving is not None:  # the next daemon's process will use the DNS cache
-            self.serving.session.write(("freeze",))
+            self.serving.channel.write(("freeze",))
 
     def _move_addresses(self, process: ProcessHandle) -> None:
         _send(process, ("prune",))
-        process.session.write(("serve",))
+        process.channel.write(("serve",))
         self._assign_all(process)
         self._plane.handover.set_default_tap(process.tap_ifindex)
 
@@ -176,7 +176,7 @@ class BuiltInWorker(Worker):
 
     def _own(self, process: ProcessHandle) -> ProcessHandle:
         _send(process, ("maps",), [each.fd for each in self._maps])  # a migration may have replaced them
-        process.session.write(("thaw",))
+        process.channel.write(("thaw",))
         super()._own(process)
         for ifindex in self._plane.ifindexes:
             self._send_path(ifindex)

@@ -80,7 +80,7 @@ class _Response:
         return self.rows
 
 
-class Session:
+class ChannelToWorker:
     def __init__(
         self,
         name: str,

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Final
 
-from juneau.node.workers.daemon.channel_to_worker import NoAnswer, Session
+from juneau.node.workers.daemon.channel_to_worker import ChannelToWorker, NoAnswer
 from juneau.node.workers.package_metrics import PackageMetrics, Quota, checked
 from juneau.node.workers.settings import Shard
 
@@ -30,34 +30,34 @@ class MetricsReader:
         """
         self._name = shard.worker_name(package)
         self._quota = Quota().share(shard.of)
-        self._session: Session | None = None
+        self._channel: ChannelToWorker | None = None
         self._reading: asyncio.Task[None] | None = None
         self._latest = PackageMetrics([], [])
         self._logged: set[str] = set()
 
-    async def read(self, session: Session | None) -> PackageMetrics:
+    async def read(self, channel: ChannelToWorker | None) -> PackageMetrics:
         """Return the metrics of the serving process, or its previous ones if it responds late.
 
-        `session` is the channel to that process, or None if no process serves.
+        `channel` leads to that process, or is None if no process serves.
         """
-        if session is not self._session:  # the values of an earlier process must not come back
-            self._session = session
+        if channel is not self._channel:  # the values of an earlier process must not come back
+            self._channel = channel
             self._reading = None
             self._latest = PackageMetrics([], ["the worker has not responded yet"])
-        if session is None:
+        if channel is None:
             return PackageMetrics([], ["the worker does not run"])
         if self._reading is None or self._reading.done():  # otherwise a scrape has waited for it already
-            self._reading = asyncio.create_task(self._read(session), name=f"metrics of {self._name}")
+            self._reading = asyncio.create_task(self._read(channel), name=f"metrics of {self._name}")
             await asyncio.wait([self._reading], timeout=_WAIT_S)
         return self._latest
 
-    async def _read(self, session: Session) -> None:
+    async def _read(self, channel: ChannelToWorker) -> None:
         try:
-            rows = await session.ask_within("metrics", _COLLECT_S, self._quota.bytes + _FRAMING_BYTES)
+            rows = await channel.ask_within("metrics", _COLLECT_S, self._quota.bytes + _FRAMING_BYTES)
             found = await checked(rows, self.labels, self._quota)
         except NoAnswer as error:
             found = PackageMetrics([], [str(error)])
-        if session is self._session:
+        if channel is self._channel:
             self._latest = found
             self._log(found.problems)
 

@@ -22,19 +22,16 @@ _POLL_S: Final = 0.25
 
 
 class ProcessDrain:
-    def __init__(self, worker: str, seconds: float, *, reports_work: bool) -> None:
-        """A process may drain for `seconds`, if that is more than `DRAIN_S`. Without `reports_work`, it is
-        not asked for its running handlers.
-        """
+    def __init__(self, worker: str, seconds: float) -> None:
+        """A process may drain for `seconds`, if that is more than `DRAIN_S`."""
         self._who = f"worker {worker}"
         self._seconds = max(seconds, drain.DRAIN_S)
-        self._reports_work = reports_work
 
     async def run(self, process: ProcessHandle) -> None:
         """Tell the process to drain. Return once it has no unfinished connection and no accepted work, or its
         time is over, and log what is left then.
         """
-        process.session.write(("drain",))
+        process.channel.write(("drain",))
         try:
             async with asyncio.timeout(self._seconds):
                 await asyncio.sleep(IN_FLIGHT_S)
@@ -47,7 +44,7 @@ class ProcessDrain:
             raise
 
         try:
-            connections = drain.count_unfinished(await process.session.ask("conns"))
+            connections = drain.count_unfinished(await process.channel.ask("conns"))
             drain.log_end(self._who, self._seconds, connections, await self.work_of(process))
         except NoAnswer as error:
             log.warning("%s (the drain cuts any connections that are left)", error)
@@ -56,7 +53,7 @@ class ProcessDrain:
         try:
             # The list of all connections can be long, so ask for it only if the oldest ones are finished.
             for connections in ("oldest", "conns"):
-                if drain.count_unfinished(await process.session.ask(connections)):
+                if drain.count_unfinished(await process.channel.ask(connections)):
                     return True
             return bool(await self.work_of(process))
         except NoAnswer:
@@ -64,6 +61,4 @@ class ProcessDrain:
 
     async def work_of(self, process: ProcessHandle) -> set[tuple[str, str]]:
         """Return the handlers and requests that run in the process. Raises NoAnswer."""
-        if not self._reports_work:
-            return set()
-        return drain.work_of(await process.session.ask("work"))
+        return drain.work_of(await process.channel.ask("work"))

@@ -103,7 +103,7 @@ class ProcessLauncher:
         process = ProcessHandle(self._owner, child, connection, tap, resources.pop_all())
         process.has_network = config.sandbox.has_network
         self.spare_tap = None  # the process has it now
-        process.session.write(config)
+        process.channel.write(config)
         return process
 
     async def close(self) -> None:

@@ -8,7 +8,7 @@ view of the cluster. Otherwise all of these conditions must hold too:
 2. When its trial begins, the package's Secret is still the one with which it was launched. A later change
    starts another replacement.
 3. It passes a trial: for `TRIAL_S`, it does not exit, and the first condition stays true. A process that has
-   served before, and was only adopted by this supervisor, needs no trial.
+   served before, and was only adopted by this `Worker`, needs no trial.
 
 The same rules apply after a changed source file, a changed Secret, or the arrival of the egress rules. In an
 upgrade, the old process belongs to another daemon, and only the first and the last condition apply.
@@ -116,11 +116,11 @@ class Replacement:
         return not has_failed() and not self._is_starting(process)
 
     def _runs_where_needed(self, process: ProcessHandle) -> bool:
-        return process.session.is_ready and not process.starts.needed_for(self._served_ports())
+        return process.channel.is_ready and not process.starts.needed_for(self._served_ports())
 
     def _is_starting(self, process: ProcessHandle) -> bool:
         """Return whether the process still loads, or a service that it needs is in its first start."""
-        return not process.session.is_ready or IN_PROGRESS in process.starts.needed_for(self._served_ports())
+        return not process.channel.is_ready or IN_PROGRESS in process.starts.needed_for(self._served_ports())
 
     def _errors_of(self, process: ProcessHandle) -> str:
         """Return the errors of the services that fail in `process` but work in its predecessor, or ""."""

@@ -18,7 +18,7 @@ from juneau.model.ids import ServiceSpec, Vip
 from juneau.model.pod_identity import PodIdentity
 from juneau.node.workers import heartbeat, messages, nameservers
 from juneau.node.workers.daemon.cgroup import ControlGroup
-from juneau.node.workers.daemon.channel_to_worker import Session
+from juneau.node.workers.daemon.channel_to_worker import ChannelToWorker
 from juneau.node.workers.daemon.child_process import AdoptedProcess, ChildProcess
 from juneau.node.workers.daemon.service_starts import ServiceStarts
 from juneau.node.workers.memory_limit import MemoryLimit
@@ -125,7 +125,7 @@ class ProcessHandle:
         self.counters: Counters = {}
         """The process's counters, as they were last read."""
         reader, writer, beat = connection
-        self.session = Session(owner.name, reader, writer, self._handle, self._path_of, child.pid)
+        self.channel = ChannelToWorker(owner.name, reader, writer, self._handle, self._path_of, child.pid)
         self.ended = asyncio.create_task(self._run(beat), name=f"process of {owner.name}")
         """A task that ends after the process has exited. Its result is the exit status (-n after signal n),
         or None for a process that an earlier daemon started.
@@ -136,11 +136,11 @@ class ProcessHandle:
             self.identified.discard(ifindex)
         else:
             self.identified.add(ifindex)
-        self.session.write(("pod", ifindex, pod))
+        self.channel.write(("pod", ifindex, pod))
 
     async def stop(self) -> None:
         """Tell the process to reset its connections and exit, and kill it if that takes too long."""
-        self.session.write(("stop",))
+        self.channel.write(("stop",))
         await asyncio.wait([self.ended], timeout=WORKER_STOP_S)
         self.child.kill()
         await asyncio.wait([self.ended], timeout=WORKER_STOP_S)
@@ -153,15 +153,15 @@ class ProcessHandle:
         watch = asyncio.create_task(self._watch(beat))
         watch_memory = asyncio.create_task(self._watch_memory())
         relay = asyncio.create_task(
-            nameservers.watch(lambda texts: self.session.write(("nameservers", texts)))
+            nameservers.watch(lambda texts: self.channel.write(("nameservers", texts)))
         )
         try:
-            await self.session.listen()
+            await self.channel.listen()
         finally:
             watch.cancel()
             watch_memory.cancel()
             relay.cancel()
-            self.session.close()
+            self.channel.close()
         await asyncio.wait([self.child.ended], timeout=_EXIT_S)  # for its exit status
         self.child.kill()
         status = await self.child.ended
@@ -175,7 +175,7 @@ class ProcessHandle:
         hung_s = self.owner.profile.hung_s
         limit_s = min(self.owner.kill_after_s, hung_s)
         pid = self.child.pid
-        on_beat = self.session.on_beat
+        on_beat = self.channel.on_beat
         await heartbeat.watch(
             name,
             beat,
@@ -242,7 +242,7 @@ class ProcessHandle:
             case "start", int(service_id), int(vpc_id), str() | None as error, list(other_ports):
                 self.starts.update(service_id, vpc_id, error, other_ports)
             case "followed", int():
-                pass  # the session has recorded the count
+                pass  # the channel has recorded the count
             case _:
                 raise ValueError(f"{report!r:.150}")
         self.owner.on_progress(self)

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from juneau.node.workers.daemon.address_assignments import AddressAssignments
 from juneau.node.workers.daemon.channel_to_worker import NoAnswer
 from juneau.node.workers.daemon.replacement import Replacement
 from juneau.node.workers.daemon.secret_reload import SecretReload
 from juneau.node.workers.daemon.service_process_handle import ProcessHandle
-from juneau.node.workers.daemon.service_vip_ownership import AddressAssignments
 from juneau.node.workers.daemon.worker_processes import WorkerProcesses
 from juneau.node.workers.daemon.worker_state import WorkerState, version_of
 from juneau.node.workers.messages import WorkerConfig
@@ -91,7 +91,7 @@ class WorkerDiagnostics:
             still_loading = f"worker {self._config.name}: its services are being loaded"
             raise NoAnswer(self._processes.problem or still_loading)
         try:
-            rows = await process.session.ask(what, *arguments)
+            rows = await process.channel.ask(what, *arguments)
         except NoAnswer:
             if process.may_block_to_start:  # that says more than a blocked event loop
                 raise NoAnswer(self._processes.failed_start or self.why_not_serving) from None
@@ -147,7 +147,7 @@ class WorkerDiagnostics:
         served = [process for process in self._processes if process.has_served]
         for process in served:
             with suppress(NoAnswer, *MALFORMED):
-                process.counters = counters_of(await process.session.ask("counters"))
+                process.counters = counters_of(await process.channel.ask("counters"))
         return sum_of(self._exited_counters, *(process.counters for process in self._processes))
 
     def keep_counters_of(self, exited: ProcessHandle) -> None:

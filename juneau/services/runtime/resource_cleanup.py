@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Resource: TypeAlias = asyncio.BaseTransport | asyncio.Task[Any] | Popen[bytes]
 
-_SWEEP_INTERVAL_S: Final = 1.0
-"""A sweep blocks the event loop, so all that fail within this time share one."""
+_COLLECTION_INTERVAL_S: Final = 1.0
+"""A collection blocks the event loop, so all starts that fail within this time share one collection."""
 _CACHED_FUNCTION: Final = type(lru_cache(len))
 _GROWTHS_UNTIL_WARNING: Final = 4
 _NO_USERS: Final = (asyncio.AbstractEventLoop, BaseScope, BaseException, FrameType, TracebackType)
@@ -45,7 +45,7 @@ _identity: Final = object.__hash__
 """Like `id`, which would run the process's audit hooks at each call."""
 
 
-class Sweeper:
+class ResourceCollector:
     """Finds out which resources are unused, for all services of a host."""
 
     def __init__(
@@ -59,7 +59,7 @@ class Sweeper:
         self.is_closed = False
         self.run_soon = run_soon
         self.discarded: list[object] = []
-        """The objects that have ended since the last sweep. They use nothing, whoever refers to them."""
+        """The objects that have ended since the last collection. They use nothing, whoever refers to them."""
         self._services = services
         self._candidates: list[_Resource] = []
         self._next: asyncio.Task[None] | None = None
@@ -73,14 +73,14 @@ class Sweeper:
 
         self._candidates += candidates
         if self._next is None:
-            self._next = self.run_soon(self._sweep())
+            self._next = self.run_soon(self._collect())
         if candidates:
             await asyncio.wait([self._next])
 
-    async def _sweep(self) -> None:
+    async def _collect(self) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(self._not_before - loop.time())
-        self._not_before = loop.time() + _SWEEP_INTERVAL_S
+        self._not_before = loop.time() + _COLLECTION_INTERVAL_S
         self._next = None
 
         await _end(self._take_unused())
@@ -103,12 +103,12 @@ class Sweeper:
         return [resource for resource in candidates if in_use.isdisjoint(map(_identity, _handles(resource)))]
 
 
-class Leftovers:
+class ScopeCleanup:
     """What the attempts of one life cycle have left in its scope."""
 
-    def __init__(self, servers: OpenServers, sweeper: Sweeper) -> None:
+    def __init__(self, servers: OpenServers, collector: ResourceCollector) -> None:
         self.servers = servers
-        self._sweeper = sweeper
+        self._collector = collector
         self._discarded: object = None
         self._of_failures: list[_Resource] = []
         self._repeated: set[Hashable] = set()
@@ -140,12 +140,12 @@ class Leftovers:
 
         transports: list[_Resource] = [*self.servers.transports]
         if transports:
-            self._sweeper.discarded.append(self._discarded)
+            self._collector.discarded.append(self._discarded)
         self._discarded = None
         if has_failed:
             await self.free_unused()
         else:
-            await self._sweeper.free(transports, has_failed=False)
+            await self._collector.free(transports, has_failed=False)
 
         if transports:  # a library may reconnect when it loses its connection
             await own_tasks.cancel(own_tasks.of_scope(self.servers))
@@ -158,21 +158,21 @@ class Leftovers:
 
         candidates: list[_Resource] = [*uncertain_tasks, *self.servers.transports]
         if candidates:
-            self._sweeper.discarded.append(self._discarded)
+            self._collector.discarded.append(self._discarded)
         self._discarded = None
-        await self._sweeper.free(candidates, has_failed=has_failed)
+        await self._collector.free(candidates, has_failed=has_failed)
         if has_failed:
             await self.free_unused()
 
     async def free_unused(self) -> None:
         """After a failure of code that may have started tasks for other VPCs, free what is not in use."""
         self._of_failures = self._note_repeated()
-        await self._sweeper.free(self._candidates(), has_failed=True)
+        await self._collector.free(self._candidates(), has_failed=True)
 
     def on_started(self) -> None:
         """Free what the successful attempt has replaced."""
         if self._of_failures:
-            self._sweeper.run_soon(self._sweeper.free(self._candidates(), has_failed=True))
+            self._collector.run_soon(self._collector.free(self._candidates(), has_failed=True))
             self._of_failures = []
 
     def _note_repeated(self) -> list[_Resource]:

@@ -34,9 +34,9 @@ from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.messages import Command, WorkerConfig
 from juneau.node.workers.pod_identities import PodIdentities
-from juneau.node.workers.services import sandbox, service_runner
-from juneau.node.workers.services.resource_monitor import ResourceMonitor, measure
-from juneau.node.workers.services.service_runner import ServiceRunner
+from juneau.node.workers.sandboxed import sandbox, service_runner
+from juneau.node.workers.sandboxed.resource_monitor import ResourceMonitor, measure
+from juneau.node.workers.sandboxed.service_runner import ServiceRunner
 from juneau.node.workers.settings import why_one_worker
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher

@@ -11,7 +11,7 @@ import pytest
 
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
-from juneau.node.workers.daemon.service_vip_ownership import AddressAssignments
+from juneau.node.workers.daemon.address_assignments import AddressAssignments
 from juneau.services.runtime.registry import AlreadyBound, BindError, Registry
 
 TAP = 7

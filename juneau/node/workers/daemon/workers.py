@@ -120,7 +120,7 @@ class Workers:
         They get traffic only after `sync` has sent them the cluster's objects. A process that fails is logged
         and restarted.
 
-        `earlier` is a previous supervisor, whose running processes are adopted instead of starting new ones.
+        `earlier` is the previous `Workers`, whose running processes are adopted instead of starting new ones.
 
         `is_takeover` says that another daemon still serves this node, as in an upgrade. Traffic then moves to
         each of our workers once it is ready, and stays with that daemon if one of our services fails at its
@@ -158,7 +158,7 @@ class Workers:
             self._activation = asyncio.create_task(self._activate(is_takeover), name="activate the services")
 
     def _add(self, worker: Worker, earlier: Workers | None) -> None:
-        """Start and register a worker. If the previous supervisor `earlier` has a worker of the same name,
+        """Start and register a worker. If `earlier`, the previous `Workers`, has a worker of the same name,
         adopt that worker's running process.
         """
         running = None
@@ -357,10 +357,10 @@ class Workers:
         await asyncio.gather(*(worker.release() for worker in self._workers))
 
     def drain(self) -> None:
-        """Tell third-party services to end their sessions, because this daemon will exit."""
+        """Tell third-party services to end their channels, because this daemon will exit."""
         for worker in self.third_party:
             if worker.serving is not None:
-                worker.serving.session.write(("drain",))
+                worker.serving.channel.write(("drain",))
 
     async def accepted_work(self) -> set[tuple[str, str]]:
         """Return the handlers and requests that run in the workers. Raises NoAnswer."""

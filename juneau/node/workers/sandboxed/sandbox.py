@@ -23,7 +23,7 @@ from juneau.linux.libc import libc
 from juneau.node.base.parent_death import signal_at_end
 from juneau.node.workers import nameservers, state_directories
 from juneau.node.workers.messages import Profile, Sandbox
-from juneau.node.workers.services import temporary_disk
+from juneau.node.workers.sandboxed import temporary_disk
 from juneau.node.workers.visible_files import ETC, ON_DISK, SYSTEM, WRITABLE, real_paths, shown
 from juneau.services import secret_files
 

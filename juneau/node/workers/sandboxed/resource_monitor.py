@@ -26,7 +26,7 @@ from typing import Any, Final
 from juneau.base import forced_collections
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.messages import Report
-from juneau.node.workers.services import sandbox
+from juneau.node.workers.sandboxed import sandbox
 from juneau.node.workers.worker_metrics import FULL, NEAR_LIMIT, Resource, Usage
 
 log = logging.getLogger(__name__)

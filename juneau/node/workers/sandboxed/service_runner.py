@@ -30,8 +30,8 @@ from juneau.node.workers import messages, nameservers
 from juneau.node.workers.heartbeat import Heartbeat
 from juneau.node.workers.messages import Change, Command, Report, WorkerConfig
 from juneau.node.workers.package_metrics import Quota
-from juneau.node.workers.services.metrics_collector import MetricsCollector
-from juneau.node.workers.services.view_replica import ViewReplica
+from juneau.node.workers.sandboxed.metrics_collector import MetricsCollector
+from juneau.node.workers.sandboxed.view_replica import ViewReplica
 from juneau.node.workers.settings import Shard, why_one_worker
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher

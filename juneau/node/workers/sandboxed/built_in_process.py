@@ -28,9 +28,9 @@ from juneau.node.base import python_gc_tuning, unix_sockets
 from juneau.node.workers.heartbeat import Heartbeat
 from juneau.node.workers.messages import BuiltInConfig, Command, FdCommand, WorkerConfig, receive_fds
 from juneau.node.workers.pod_identities import PodIdentities
-from juneau.node.workers.services import sandbox, service_runner
-from juneau.node.workers.services.recent_calls import RecentCalls
-from juneau.node.workers.services.service_runner import ServiceRunner
+from juneau.node.workers.sandboxed import sandbox, service_runner
+from juneau.node.workers.sandboxed.recent_calls import RecentCalls
+from juneau.node.workers.sandboxed.service_runner import ServiceRunner
 from juneau.node.workers.worker_metrics import family_to_json
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.bpf.maps import BpfMap
@@ -46,7 +46,7 @@ from juneau.services.load import LoadError, load_package, own_services
 from juneau.services.runtime.registry import Registry
 from juneau.services.runtime.service_host import ServiceError, check
 
-log = logging.getLogger("juneau.node.workers.services.built_in_process")  # __name__ is __main__
+log = logging.getLogger("juneau.node.workers.sandboxed.built_in_process")  # __name__ is __main__
 
 _PIECE: Final = 4096
 """The most characters in one row of a response to the daemon. A JSON text is cut into rows of this length,
