@@ -35,7 +35,9 @@ def started(binaries: Path, objects: Objects) -> Iterator[ControlPlane]:
             plane.start()
             plane.kill("kube-controller-manager")  # it would use CPU time; `load` does its job instead
             _restore(plane, objects)
-            plane.kubectl("create", "--validate=false", "-f", "-", text="---\n".join(crds.files().values()))
+            plane.kubectl(
+                "create", "--validate=false", "-f", "-", text="---\n".join(crds.crd_files().values())
+            )
             plane.kubectl("wait", "--for=condition=Established", "--timeout=100s", "crd", "--all")
             yield plane
         finally:

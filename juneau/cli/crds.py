@@ -27,14 +27,14 @@ def crds(
 
     Install them with `kubectl apply -f -`.
     """
-    from juneau.control.api.discovery.crds import files
+    from juneau.control.api.discovery.crds import crd_files
 
     if output_dir is None:
-        print("---\n".join(files().values()), end="")
+        print("---\n".join(crd_files().values()), end="")
         return
     try:
         output_dir.mkdir(parents=True, exist_ok=True)
-        for name, text in files().items():
+        for name, text in crd_files().items():
             (output_dir / name).write_text(text, encoding="utf-8")
     except OSError as error:
         fail(f"crds: {error.filename}: {(error.strerror or str(error)).lower()}", FAILED)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from juneau.cli.printers import Output, show
 from juneau.cli.terminal_output import aligned
-from juneau.control.api.discovery.table_row_formatter import rows
+from juneau.control.api.discovery.table_row_formatter import table_rows
 from juneau.control.store.informer import Informer
 
 if TYPE_CHECKING:
@@ -73,7 +73,9 @@ class ChangePrinter:
 
     def _lines(self, found: Sequence[Resource]) -> Iterator[str]:
         """Return a table line for each object. On the first call, the header precedes them."""
-        lines = rows(type(found[0]), found, wide=self._output is Output.wide, namespaces=self._namespaces)
+        lines = table_rows(
+            type(found[0]), found, wide=self._output is Output.wide, namespaces=self._namespaces
+        )
         before = self._widths
         self._widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
         if before:

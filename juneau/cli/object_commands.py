@@ -55,7 +55,7 @@ def apply(files: Files, lab: Name = "lab", namespace: ManifestNamespace = "") ->
     """
     from juneau.control.api import resources as res
     from juneau.control.api.manifest.exported_object_cleanup import as_written
-    from juneau.control.api.manifest.manifest_order import in_order
+    from juneau.control.api.manifest.manifest_order import in_creation_order
     from juneau.control.apply import apply as apply_one
     from juneau.control.store.interface import StoreError, Unavailable
     from juneau.lab.kube.built_in_kind_validation import limits
@@ -66,7 +66,7 @@ def apply(files: Files, lab: Name = "lab", namespace: ManifestNamespace = "") ->
         existing = [each for kind in (res.Namespace, res.Pod) for each in await _listed(store, kind, "")]
         warn_of_pods_outside_vpcs(found, namespace, existing)
         ok = True
-        for manifest in in_order(found):
+        for manifest in in_creation_order(found):
             try:
                 print(f"{short(manifest.resource)} {await apply_one(store, manifest.resource)}", flush=True)
             except Unavailable:

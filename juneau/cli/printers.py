@@ -61,11 +61,11 @@ def _tables(found: Sequence[Resource], *, wide: bool, namespaces: bool) -> Itera
     """Yield a table for each run of objects of one kind. If there are several tables, names are shown as
     KIND/NAME.
     """
-    from juneau.control.api.discovery.table_row_formatter import rows
+    from juneau.control.api.discovery.table_row_formatter import table_rows
 
     groups = [(kind, list(group)) for kind, group in groupby(found, type)]
     for kind, group in groups:
-        header, *lines = rows(kind, group, wide=wide, namespaces=namespaces)
+        header, *lines = table_rows(kind, group, wide=wide, namespaces=namespaces)
         if len(groups) > 1:
             place = header.index("NAME")
             lines = [

@@ -13,9 +13,9 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from juneau.control import yaml_reader
-from juneau.control.api.discovery.unknown_kind_or_typo import READ, mistake
-from juneau.control.api.manifest.allowlists import Opened, nulls
-from juneau.control.api.manifest.cidr_normalization import NormalizedCidr, corrections
+from juneau.control.api.discovery.unknown_kind_or_typo import READ, diagnose_unknown_kind
+from juneau.control.api.manifest.allowlists import Opened, find_null_allowlists
+from juneau.control.api.manifest.cidr_normalization import NormalizedCidr, find_normalized_cidrs
 from juneau.control.api.manifest.exported_object_cleanup import is_recreated_by_controller
 from juneau.control.api.manifest.manifest_errors import (
     Manifest,
@@ -185,7 +185,7 @@ class _Reader:
         if model is not None:
             self._read_resource(document, model)
             return
-        wrong = mistake(version, kind)
+        wrong = diagnose_unknown_kind(version, kind)
         if wrong:
             self._refuse(document.line_of(["kind"]), _what(data), *wrong)
         else:
@@ -218,7 +218,10 @@ class _Reader:
             for loc, cause, hint in _explain(model, error):
                 self._refuse(document.line_of(loc), what, cause, hint)
             return
-        found: list[NormalizedCidr | Opened] = [*corrections(data, resource), *nulls(resource.kind, data)]
+        found: list[NormalizedCidr | Opened] = [
+            *find_normalized_cidrs(data, resource),
+            *find_null_allowlists(resource.kind, data),
+        ]
         warnings = (Problem(self._where(document.line_of(each.path)), what, str(each)) for each in found)
         self._found.append(Manifest(self._where(document.line), resource, tuple(map(str, warnings))))
 

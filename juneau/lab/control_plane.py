@@ -16,7 +16,7 @@ from juneau.base.asyncio_helpers import in_thread, until
 from juneau.control.api import resources as res
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest
-from juneau.control.api.manifest.manifest_order import in_order
+from juneau.control.api.manifest.manifest_order import in_creation_order
 from juneau.control.apply import apply
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
@@ -108,7 +108,7 @@ class ControlPlane:
         )
 
     async def create(self, manifests: Sequence[Manifest]) -> None:
-        for manifest in in_order(manifests):
+        for manifest in in_creation_order(manifests):
             await apply(self.store, manifest.resource)
 
     @property

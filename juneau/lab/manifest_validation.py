@@ -9,10 +9,10 @@ from juneau.control.api import admission
 from juneau.control.api import resources as res
 from juneau.control.api.cluster_settings import POD_CIDR, Installation
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.graph.references import targets
+from juneau.control.api.graph.references import referenced_keys
 from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
-from juneau.control.api.manifest.manifest_order import in_order
+from juneau.control.api.manifest.manifest_order import in_creation_order
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.bootstrap import resources
@@ -135,7 +135,7 @@ def _dry_run(
     api_server = admit.complete(objects, api_service(str(NODE_ADDRESS))[0], None)
     objects.put(api_server)
     admitted = []
-    for manifest in in_order(manifests):
+    for manifest in in_creation_order(manifests):
         try:
             made = admit.complete(objects, manifest.resource, objects.at(manifest.resource.key))
         except ValueError as error:
@@ -157,7 +157,7 @@ def _unsatisfied(objects: Objects, resource: res.Resource) -> Iterator[str]:
     """Yield a warning for each reference of `resource` to an object that is not in `objects`, if such a
     reference is allowed and only reported. Each warning names the field and the consequence.
     """
-    for reference, key in targets(resource):
+    for reference, key in referenced_keys(resource):
         if reference.effect == "report" and reference.target in res.USER_KINDS and objects.at(key) is None:
             yield f"{reference.field}: there is no {key}, so {reference.reported}"
 

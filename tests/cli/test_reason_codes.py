@@ -61,7 +61,7 @@ def test_a_route_of_a_later_release_needs_an_upgrade(controller):
         if controller == "later":
             fields = {"via": res.Via.model_construct(type="vpn"), "state": "Active"}
         else:
-            fields = {"reason": "UnknownType", "message": unknown_values.explain("type", "vpn")}
+            fields = {"reason": "UnknownType", "message": unknown_values.unknown_value_message("type", "vpn")}
         rewrite_routes(cluster, cluster.store.objects.get(res.RouteTable, "blue"), fields)
 
         assert cluster.trace("client", "10.7.0.1:80")["advice"] == "upgrade juneau"

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from juneau.control.api import resources as res
-from juneau.control.api.discovery.table_row_formatter import rows
+from juneau.control.api.discovery.table_row_formatter import table_rows
 from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE
 from juneau.control.controllers import broadcast_budget, metrics
 from juneau.testing.network import Network
@@ -21,7 +21,7 @@ SMALL = vpc("blue"), subnet("a", "blue", "10.80.0.0/28")
 
 def shown(cluster, kind, name):
     """Return the columns of used and free addresses, and the condition's reason."""
-    header, row = rows(kind, [cluster.get(kind, name)])
+    header, row = table_rows(kind, [cluster.get(kind, name)])
     counts = (cell for title, cell in zip(header, row, strict=True) if title.endswith(("USED", "FREE")))
     return *counts, cluster.state(kind, name, ADDRESSES_AVAILABLE).reason
 

@@ -47,7 +47,7 @@ def removed(new, old, *others):
     objects = Objects()
     for each in others:
         objects.put(each.resource)
-    found = warnings.find(objects, new.resource, new.resource, old.resource, Installation())
+    found = warnings.find_warnings(objects, new.resource, new.resource, old.resource, Installation())
     return [each.cause.split()[0] for each in found if "is removed" in each.cause]
 
 

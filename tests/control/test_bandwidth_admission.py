@@ -3,7 +3,7 @@
 import pytest
 
 from juneau.control.api.admission import Admission
-from juneau.control.api.admission.bandwidth import RECORD, not_enforced
+from juneau.control.api.admission.bandwidth import RECORD, warn_if_not_enforced
 from juneau.control.api.conversion.bandwidth_limits import bandwidth_of
 from juneau.control.api.resources import Pod, VpcSpec
 from juneau.control.store.cached_objects import for_node
@@ -88,9 +88,9 @@ def test_a_limit_that_a_rollback_has_pruned_is_reported_but_not_a_removed_one():
     replaced = admit(objects, manifest, created)
 
     without_field = replaced.model_copy(update={"spec": VpcSpec()})
-    [warning] = not_enforced(objects, admit(objects, without_field, without_field))
+    [warning] = warn_if_not_enforced(objects, admit(objects, without_field, without_field))
     assert "spec.bandwidth (egress 1M) is missing" in warning.cause
-    assert list(not_enforced(objects, admit(objects, without_field, replaced))) == []
+    assert list(warn_if_not_enforced(objects, admit(objects, without_field, replaced))) == []
 
 
 def test_an_update_of_the_controller_gets_no_annotation_that_it_may_not_write():

@@ -169,9 +169,9 @@ def test_a_released_range_is_not_reused_while_a_restored_vpc_holds_it():
     lease = lease.model_copy(update={"status": Status(conditions=(released,))})
     objects = kit.existing()
     objects.put(lease)
-    assert caller_ranges.longest_released(objects, kit.INSTALLATION, now()) is lease
-    objects.put(red.with_metadata(annotations={ALLOCATED: caller_ranges.record(red, cidr)}))
-    assert caller_ranges.longest_released(objects, kit.INSTALLATION, now()) is None
+    assert caller_ranges.find_longest_released_lease(objects, kit.INSTALLATION, now()) is lease
+    objects.put(red.with_metadata(annotations={ALLOCATED: caller_ranges.annotation_value(red, cidr)}))
+    assert caller_ranges.find_longest_released_lease(objects, kit.INSTALLATION, now()) is None
 
 
 @embedded

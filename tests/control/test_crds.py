@@ -12,7 +12,7 @@ import yaml
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
-from juneau.control.api.discovery.crds import CUSTOM_KINDS, crd, files, schema
+from juneau.control.api.discovery.crds import CUSTOM_KINDS, crd, crd_files, schema
 from juneau.control.api.discovery.table_row_formatter import STEP
 from juneau.control.api.resources import CustomResource, Subnet, Vpc, VpcEndpoint
 
@@ -49,7 +49,7 @@ def rules(kind: type[CustomResource], path: str) -> list[str]:
 
 def test_the_deployed_crds_are_current():
     deployed = {path.name: path.read_text() for path in DEPLOYED.iterdir()}
-    made = files()
+    made = crd_files()
     assert set(deployed) <= set(made), f"delete these from {DEPLOYED}: {set(deployed) - set(made)}"
     assert deployed == made, f"the models have changed; run: {UPDATE}"
 
@@ -189,7 +189,7 @@ def test_the_command_prints_or_writes_all_crds(tmp_path: Path):
     printed = CliRunner().invoke(app, ["crds"])
     assert list(yaml.safe_load_all(printed.stdout)) == [crd(kind) for kind in CUSTOM_KINDS]
     CliRunner().invoke(app, ["crds", "--output-dir", str(tmp_path / "new/crds")])
-    assert {path.name: path.read_text() for path in (tmp_path / "new/crds").iterdir()} == files()
+    assert {path.name: path.read_text() for path in (tmp_path / "new/crds").iterdir()} == crd_files()
 
 
 def test_the_command_says_where_it_cannot_write(tmp_path: Path):

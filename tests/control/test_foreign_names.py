@@ -77,9 +77,9 @@ def test_admission(objects: Objects, installation: Installation, change: str, ex
 def test_conditions_of_services_and_interfaces(objects: Objects, installation: Installation):
     """Their Events, and the CNI plugin's errors, repeat these texts."""
     (manual,) = parse(service("manual", vpc="blue"))
-    found = [refusal for _, refusal in unserved_service_reasons.problems(objects, manual, installation)]
+    found = [refusal for _, refusal in unserved_service_reasons.find_problems(objects, manual, installation)]
     home = objects.get(Namespace, "default")
-    found.append(tenancy.into_subnet(objects, home, "guessed", installation.tenancy))
+    found.append(tenancy.check_subnet_access(objects, home, "guessed", installation.tenancy))
     assert [("may not use" in each.message, "secret" in each.message) for each in found] == [
         (True, False)
     ] * 2

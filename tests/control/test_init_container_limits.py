@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from juneau.control.api.resources.quantities import quantity
+from juneau.control.api.resources.quantities import parse_quantity
 from juneau.model.addressing import InstalledService, PodFile
 from tests.control.kubernetes_cluster import KubernetesCluster
 from tests.manifests.manifest_text import pod, subnet, vpc
@@ -54,7 +54,11 @@ async def test_limit_ranges_admit_the_pod_in_the_same_qos_class(installed):
             assert ours["status"]["qosClass"] == ordinary["status"]["qosClass"]
             requests = ours["spec"]["initContainers"][0]["resources"].get("requests", {})
             charged = ordinary["spec"]["containers"][0]["resources"].get("requests", {})
-            assert all(quantity(amount) <= quantity(charged[name]) for name, amount in requests.items())
+            assert all(
+                parse_quantity(amount) <= parse_quantity(charged[name]) for name, amount in requests.items()
+            )
             for name, most in (("cpu", "100m"), ("memory", "32Mi")):  # or a resize would stop at its size
-                assert f"min: {{{name}" in rule or quantity(requests.get(name, 0)) <= quantity(most)
+                assert f"min: {{{name}" in rule or parse_quantity(requests.get(name, 0)) <= parse_quantity(
+                    most
+                )
         await cluster.stop()

@@ -112,7 +112,7 @@ def test_every_list_and_map_has_a_limit_or_is_declared_linear(kind: type[Resourc
 
 
 def refusal(new: Document, old: Document | None = None) -> str:
-    return "; ".join(map(str, size_limits.growth(having(NAMESPACE), new, old)))
+    return "; ".join(map(str, size_limits.check_growth(having(NAMESPACE), new, old)))
 
 
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: f"{limit.kinds[0]} {limit.fields[0]}")
@@ -132,7 +132,9 @@ def test_only_creation_and_growth_above_a_limit_are_refused(limit: Limit, monkey
 def test_a_resource_counts_like_its_json(name: str):
     for document in large_objects.WORST[name](Place("blue", "a", scale=0.02)):
         for limit in (each for each in LIMITS if document["kind"] in each.kinds):
-            assert size_limits.count(limit, resource(document)) == size_limits.count(limit, document)
+            assert size_limits.count_entries(limit, resource(document)) == size_limits.count_entries(
+                limit, document
+            )
 
 
 @pytest.mark.parametrize(
@@ -201,7 +203,7 @@ async def test_a_stored_object_above_a_limit_stays_editable(
     ):
         await cluster.write(network(33))
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(size_limits, "growth", lambda *_: iter(()))
+        earlier_release.setattr(size_limits, "check_growth", lambda *_: iter(()))
         cluster.admits = False
         await cluster.apply(service(2_002), network(34))
     cluster.admits = True
@@ -237,7 +239,7 @@ async def test_policies_have_limits_only_in_namespaces_of_a_vpc(cluster: Cluster
 
 def quota(objects: Objects, new: Document) -> str:
     found = resource(new)
-    return "; ".join(each.cause for each in size_limits.quotas(objects, found, objects.at(found.key)))
+    return "; ".join(each.cause for each in size_limits.check_quotas(objects, found, objects.at(found.key)))
 
 
 SPECS = {

@@ -112,7 +112,7 @@ class Operator:
         rules, found = self.cluster.installation.tenancy, set()
         for namespace in map(objects.at, (HOME, GUEST)):
             for each in objects.all(res.Subnet):
-                if not tenancy.into_subnet(objects, namespace, each.name, rules):
+                if not tenancy.check_subnet_access(objects, namespace, each.name, rules):
                     found.add((namespace.key, each.key))
             if namespace.labels.get(SECURITY) != "baseline":
                 found.add((namespace.key, "privileged"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.control.api.admission.nat_gateways import differing_lists
+from juneau.control.api.admission.nat_gateways import warn_of_differing_allowlists
 from juneau.control.api.resources import AllocationClaim, NATGateway
 from juneau.control.ipam_audit import audit
 from juneau.control.store.server import ApiServer
@@ -80,7 +80,10 @@ async def test_two_lists_that_disagree_cause_a_warning(dns, domains, expected):
     await cluster.write(gateway(domains))
     cluster.admits = True
     of_gateway = [each.message for each in cluster.warn(cluster.objects, *parse(gateway(domains)), None)]
-    for found in of_gateway, [each.cause for each in differing_lists(cluster.objects, *parse(owner))]:
+    for found in (
+        of_gateway,
+        [each.cause for each in warn_of_differing_allowlists(cluster.objects, *parse(owner))],
+    ):
         assert all(part in text for part, text in zip(expected, found, strict=True))
 
 

@@ -8,7 +8,7 @@ from juneau.base.interruptible_work import finish
 from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.network_policies import policy_of
-from juneau.control.api.discovery.table_row_formatter import rows
+from juneau.control.api.discovery.table_row_formatter import table_rows
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import NetworkInterface, NetworkPolicy, Pod
 from juneau.control.controllers import ipam
@@ -102,7 +102,7 @@ async def test_a_policy_is_stored_as_written():
             "ports": [{"protocol": "SCTP", "port": "dns"}],
         }
     ]
-    assert rows(NetworkPolicy, [stored])[1][:2] == ("p", "example.com/app=web")
+    assert table_rows(NetworkPolicy, [stored])[1][:2] == ("p", "example.com/app=web")
 
 
 def test_a_node_reads_whatever_an_api_server_has():

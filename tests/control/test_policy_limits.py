@@ -2,7 +2,7 @@
 
 import pytest
 
-from juneau.control.api.admission.network_policy_limits import network_policy, within_limits
+from juneau.control.api.admission.network_policy_limits import check_policy_limits, validate_network_policy
 from juneau.control.api.conversion.network_policy_size import NAMESPACE_POLICIES
 from juneau.control.api.graph.object_index import Objects
 from tests.manifests.large_policies import exceptions, nested_blocks, ports, resource, selectors
@@ -12,7 +12,7 @@ def refusals(new, old=None, others=()):
     objects = Objects()
     for each in (*others, *filter(None, [old])):
         objects.put(each)
-    return "; ".join(map(str, within_limits(objects, new, old)))
+    return "; ".join(map(str, check_policy_limits(objects, new, old)))
 
 
 def values(count):
@@ -48,7 +48,7 @@ def test_only_creation_and_growth_above_a_limit_are_refused(make, most, cause):
 
 @pytest.mark.parametrize("make", [exceptions, nested_blocks, selectors])
 def test_the_most_expensive_examples_are_admitted(make):
-    assert (refusals(resource(make())), list(network_policy(resource(make())))) == ("", [])
+    assert (refusals(resource(make())), list(validate_network_policy(resource(make())))) == ("", [])
 
 
 def test_a_namespace_has_a_quota_of_policies():

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from juneau.control.api.discovery.table_row_formatter import rows, values
+from juneau.control.api.discovery.table_row_formatter import table_rows, values_at_path
 from juneau.control.api.resources import (
     BY_KIND,
     AllocationClaim,
@@ -37,14 +37,14 @@ ENDPOINT = make(
 
 
 def test_a_vpc_endpoint_is_shown_as_in_the_document():
-    assert rows(VpcEndpoint, [ENDPOINT]) == [
+    assert table_rows(VpcEndpoint, [ENDPOINT]) == [
         ("NAME", "VPC", "ADDRESS", "READY"),
         ("nginx", "guest-vpc", "10.80.255.2", "True"),
     ]
 
 
 def test_a_wide_table_has_more_columns():
-    header, row = rows(VpcEndpoint, [ENDPOINT], wide=True)
+    header, row = table_rows(VpcEndpoint, [ENDPOINT], wide=True)
     assert header == ("NAME", "VPC", "ADDRESS", "READY", "SERVICE", "REASON", "AGE")
     assert row[4:] == ("web", "Ready", "<none>")
 
@@ -86,7 +86,7 @@ def test_a_wide_table_has_more_columns():
     ids=lambda value: value.kind if isinstance(value, Resource) else "",
 )
 def test_cells(resource: Resource, cells: tuple[str, ...]):
-    assert rows(type(resource), [resource])[1] == cells
+    assert table_rows(type(resource), [resource])[1] == cells
 
 
 @pytest.mark.parametrize(
@@ -97,17 +97,17 @@ def test_ages(monkeypatch: pytest.MonkeyPatch, seconds: int, text: str):
     moment = now()
     monkeypatch.setattr("juneau.control.api.discovery.table_row_formatter.now", lambda: moment)
     pod = make(Pod, metadata={"creationTimestamp": moment - timedelta(seconds=seconds)})
-    assert rows(Pod, [pod])[1][3] == text
+    assert table_rows(Pod, [pod])[1][3] == text
 
 
 def test_namespaces_are_shown_for_kinds_that_have_them():
-    assert rows(Pod, [make(Pod, metadata={"namespace": "web"})], namespaces=True)[1][:2] == ("web", "a")
-    assert rows(VpcEndpoint, [ENDPOINT], namespaces=True)[0][0] == "NAME"
+    assert table_rows(Pod, [make(Pod, metadata={"namespace": "web"})], namespaces=True)[1][:2] == ("web", "a")
+    assert table_rows(VpcEndpoint, [ENDPOINT], namespaces=True)[0][0] == "NAME"
 
 
 @pytest.mark.parametrize("kind", BY_KIND.values(), ids=str)
 def test_every_kind_has_a_header_without_objects(kind: type[Resource]):
-    ((name, *rest),) = rows(kind, [], wide=True)
+    ((name, *rest),) = table_rows(kind, [], wide=True)
     assert (name, bool(rest)) == ("NAME", True)
 
 
@@ -125,4 +125,4 @@ def test_every_kind_has_a_header_without_objects(kind: type[Resource]):
 )
 def test_json_paths(path: str, found: list[object]):
     data = {"a": {"b": 1}, "list": [{"type": "one", "x": 1}, {"type": "two", "x": 2}]}
-    assert values(data, path) == found
+    assert values_at_path(data, path) == found

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from juneau.control.api.conversion.dns_name_conflicts import UnusableRecord, addresses
+from juneau.control.api.conversion.dns_name_conflicts import UnusableRecord, resolve_record
 from juneau.control.api.resources import (
     CoreCondition,
     DNSRecord,
@@ -132,7 +132,7 @@ async def test_an_interface_without_a_valid_address():
     with pytest.raises(
         UnusableRecord, match=r"NetworkInterface default/p is '10.80.0.999', which is not"
     ) as caught:
-        await addresses(objects, made, "guest")
+        await resolve_record(objects, made, "guest")
     assert caught.value.reason == "InvalidAddress"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from juneau.control.api.admission.tenancy import of_backend
+from juneau.control.api.admission.tenancy import check_backend_access
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import (
     Endpoint,
@@ -102,7 +102,7 @@ def test_only_an_own_pod_is_a_backend_in_a_forbidden_subnet(kind, target_namespa
     target = {"kind": kind, "namespace": target_namespace, "name": "db"}
     backend = Endpoint.model_validate({"addresses": ["10.80.0.9"], "targetRef": target})
 
-    refusal = of_backend(objects, parse(WEB)[0], backend, Tenancy())
+    refusal = check_backend_access(objects, parse(WEB)[0], backend, Tenancy())
     assert (refusal is None) == is_allowed
 
 

@@ -40,26 +40,26 @@ def selecting(selector):
 
 @pytest.mark.parametrize(("home", "waits"), [(None, False), ("bank", False), ("later", True)])
 def test_a_refusal_waits_only_for_a_missing_subnet_of_the_label(home, waits):
-    refusal = tenancy.into_vpc(OBJECTS, namespace(home), "blue", STRICT)
+    refusal = tenancy.check_vpc_access(OBJECTS, namespace(home), "blue", STRICT)
     assert refusal.waits == waits
     assert (Key("Subnet", home) in refusal.because) == bool(home)
 
 
 @pytest.mark.parametrize(("home", "wanted"), [("a", "default"), ("Revoked", "later")])
 def test_some_subnets_are_refused_before_they_exist(home, wanted):
-    assert tenancy.into_subnet(kit.Objects(), namespace(home), wanted, STRICT)
+    assert tenancy.check_subnet_access(kit.Objects(), namespace(home), wanted, STRICT)
 
 
 def test_a_refusal_does_not_name_the_vpc_of_an_address():
     backend = Endpoint.model_validate({"addresses": ["10.80.0.9"]})
-    assert "bank" not in str(tenancy.of_backend(OBJECTS, service(), backend, STRICT))
+    assert "bank" not in str(tenancy.check_backend_access(OBJECTS, service(), backend, STRICT))
 
 
 def test_backends_in_the_cluster_network_are_not_checked():
     objects = kit.existing()
     objects.put(namespace("a"))
     backend = Endpoint.model_validate({"addresses": [str(objects.get(Subnet, "default").spec.cidr[9])]})
-    assert tenancy.of_backend(objects, service("default"), backend, STRICT) is None
+    assert tenancy.check_backend_access(objects, service("default"), backend, STRICT) is None
 
 
 @pytest.mark.parametrize(
@@ -72,17 +72,17 @@ def test_backends_in_the_cluster_network_are_not_checked():
     ],
 )
 def test_own_networks_exist_and_admit_the_namespace(place, kind, names):
-    assert {key.name for key in tenancy.own_networks(OBJECTS, place, kind, STRICT)} == names
+    assert {key.name for key in tenancy.usable_networks(OBJECTS, place, kind, STRICT)} == names
 
 
 @pytest.mark.parametrize(("before", "is_refused"), [(None, True), ("default", True), ("", False)])
 def test_only_a_newly_empty_label_is_refused(before, is_refused):
-    assert bool(tenancy.lost_label(namespace(""), namespace(before))) == is_refused
+    assert bool(tenancy.check_label_not_lost(namespace(""), namespace(before))) == is_refused
 
 
 def test_an_operator_may_remove_the_label_that_a_vpc_selects():
     before = namespace("bank", team="bank")
-    assert list(tenancy.namespace(OBJECTS, namespace("bank"), before, kit.INSTALLATION)) == []
+    assert list(tenancy.validate_namespace(OBJECTS, namespace("bank"), before, kit.INSTALLATION)) == []
 
 
 @pytest.mark.parametrize(
@@ -95,11 +95,13 @@ def test_an_operator_may_remove_the_label_that_a_vpc_selects():
     ],
 )
 def test_a_service_without_access_may_stay_but_not_gain_any(old, new, is_refused):
-    assert any(tenancy.service(OBJECTS, new, old, kit.INSTALLATION)) == is_refused
+    assert any(tenancy.validate_service(OBJECTS, new, old, kit.INSTALLATION)) == is_refused
 
 
 def test_a_selector_with_a_wrong_expression_is_refused():
-    [refusal] = tenancy.selector(selecting("{matchExpressions: [{key: team, operator: NotIn}]}"))
+    [refusal] = tenancy.check_namespace_selector(
+        selecting("{matchExpressions: [{key: team, operator: NotIn}]}")
+    )
     assert "needs values" in refusal.cause
 
 
@@ -109,8 +111,8 @@ def test_a_selector_with_a_wrong_expression_is_refused():
     ids=["empty Vpc", "no consumers", "empty selector", "no Pod Security"],
 )
 def test_a_warning_is_not_repeated_with_each_update(new):
-    assert any(isolation_warnings.find(OBJECTS, new, None, STRICT))
-    assert not any(isolation_warnings.find(OBJECTS, new, new, STRICT))
+    assert any(isolation_warnings.find_warnings(OBJECTS, new, None, STRICT))
+    assert not any(isolation_warnings.find_warnings(OBJECTS, new, new, STRICT))
 
 
 @pytest.mark.parametrize(
@@ -125,12 +127,12 @@ def test_a_warning_is_not_repeated_with_each_update(new):
     ],
 )
 def test_what_is_intended_gets_no_warning(new, rules):
-    assert list(isolation_warnings.find(OBJECTS, new, None, rules)) == []
+    assert list(isolation_warnings.find_warnings(OBJECTS, new, None, rules)) == []
 
 
 def test_empty_consumers_get_a_warning_once_the_service_is_shared():
     old, new = service(consumers=""), service(shared="true", consumers="")
-    assert any(isolation_warnings.find(OBJECTS, new, old, STRICT))
+    assert any(isolation_warnings.find_warnings(OBJECTS, new, old, STRICT))
 
 
 @pytest.mark.parametrize(
@@ -141,12 +143,12 @@ def test_only_the_end_of_an_exclusion_gets_a_warning(expression, warns):
     objects = kit.existing()
     objects.put(selecting(f"{{matchExpressions: [{{key: team, operator: {expression}}}]}}"))
     old, new = namespace(team="old"), namespace(team="new")
-    assert any(isolation_warnings.find(objects, new, old, STRICT)) == warns
+    assert any(isolation_warnings.find_warnings(objects, new, old, STRICT)) == warns
 
 
 @pytest.mark.parametrize("expression", ["DoesNotExist", "NotIn, values: [old]"])
 def test_the_removal_of_a_label_that_excluded_a_namespace_gets_a_warning(expression):
     objects = kit.existing()
     objects.put(selecting(f"{{matchExpressions: [{{key: team, operator: {expression}}}]}}"))
-    [warning] = isolation_warnings.find(objects, namespace(), namespace(team="old"), STRICT)
+    [warning] = isolation_warnings.find_warnings(objects, namespace(), namespace(team="old"), STRICT)
     assert "its label team no longer excludes it" in str(warning)

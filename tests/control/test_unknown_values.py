@@ -7,7 +7,7 @@ import pytest
 from pydantic import BaseModel, ValidationError
 
 from juneau.control.api import resources as res
-from juneau.control.api.conversion.network_policies import policy_of, shortfalls
+from juneau.control.api.conversion.network_policies import policy_of, unenforced_part_messages
 from juneau.control.api.conversion.vpcs_and_services import service_of, vpc_of
 from juneau.control.api.resources.unknown_values import EXTENSIBLE
 from juneau.control.store import client
@@ -148,5 +148,5 @@ def test_a_policy_with_an_unknown_operator_isolates_all_pods_that_it_may_mean():
     given = client.read(res.NetworkPolicy, {"metadata": {"name": "db"}, "spec": spec})
     policy = policy_of(given)
     assert policy.selector.requirements == (("app", "In", ("db",)),)
-    assert list(shortfalls(given)) == [policy.body.problem]
+    assert list(unenforced_part_messages(given)) == [policy.body.problem]
     assert "allows nothing" in policy.body.problem

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 from juneau.base.interruptible_work import finish
-from juneau.control.api.admission.network_policy_limits import network_policy
+from juneau.control.api.admission.network_policy_limits import validate_network_policy
 from juneau.control.api.conversion.network_policies import policy_of
 from juneau.control.api.conversion.network_policy_size import size_of
 from juneau.model.ids import Protocol
@@ -146,7 +146,7 @@ SPECS = st.fixed_dictionaries({"podSelector": st.just({}), "ingress": rules("fro
 @example([selectors()])
 def test_work_and_entries_of_any_valid_policies_are_bounded(specs):
     policies = [resource(spec, f"p{number}") for number, spec in enumerate(specs)]
-    assert not any(refusal for each in policies for refusal in network_policy(each))
+    assert not any(refusal for each in policies for refusal in validate_network_policy(each))
     model, size = cluster(), sum(size_of(each).items for each in policies)
     changes, calls, longest = applied(model, *policies)
     assert calls < 40 * size + 25 * (WORK + COMPARISONS + ENTRIES)

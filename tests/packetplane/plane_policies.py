@@ -9,8 +9,8 @@ from struct import pack
 
 import yaml
 
-from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, names_of
-from juneau.control.api.conversion.network_policies import member_of, policy_of
+from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, domain_name_rules_of
+from juneau.control.api.conversion.network_policies import make_policy_pod, policy_of
 from juneau.control.api.resources import ClusterNetworkPolicy, NetworkPolicy
 from juneau.control.api.resources.network_interface import NamedPort
 from juneau.model.ids import Protocol
@@ -41,7 +41,9 @@ class Policies:
             made.put(NamespaceLabels(name, labels))
 
     def pod(self, pod: Pod, labels: dict[str, str], namespace: str = "shop", ports: list[dict] = ()) -> None:
-        member = member_of(namespace, pod.nic.ip, labels, map(NamedPort.model_validate, ports), pod.netns)
+        member = make_policy_pod(
+            namespace, pod.nic.ip, labels, map(NamedPort.model_validate, ports), pod.netns
+        )
         peer = Peer(namespace, pod.netns, objects.subnet_name(pod.nic.tenant), member)
         for made in self._worlds:
             peers = made.view.all(Peer).values()
@@ -62,7 +64,7 @@ class Policies:
     def cluster(self, manifest: dict) -> None:
         given = ClusterNetworkPolicy.model_validate(manifest)
         for made in self._worlds:
-            made.put(*filter(None, (names_of(given), cluster_policy_of(given))))
+            made.put(*filter(None, (domain_name_rules_of(given), cluster_policy_of(given))))
 
 
 def reset(made: PlaneHarness, *, audit: bool = False) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.control.api.admission import bandwidth
-from juneau.control.api.conversion.bandwidth_limits import HINT, invalid_limits, summary
+from juneau.control.api.conversion.bandwidth_limits import HINT, describe_limits, invalid_limit_messages
 from juneau.control.api.graph.node_proofs import DAEMON
 from juneau.control.api.resources import Pod, Vpc
 from juneau.model.cluster import DEFAULT_SUBNET
@@ -19,15 +19,15 @@ _METRIC: Final = "the metric juneau_bandwidth_drops_total"
 
 
 def of_pod(pod: Pod) -> Iterator[Fact]:
-    if pod.subnet != DEFAULT_SUBNET and summary(pod):
-        yield "bandwidth", f"{summary(pod)}, within the limit of its Vpc"
+    if pod.subnet != DEFAULT_SUBNET and describe_limits(pod):
+        yield "bandwidth", f"{describe_limits(pod)}, within the limit of its Vpc"
 
 
 def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
     """Yield a Vpc's limits, and its drops on each node. Drops are no problem: TCP finds its rate by them."""
-    if not summary(vpc):
+    if not describe_limits(vpc):
         return
-    yield "bandwidth", f"{summary(vpc)}, on each node"
+    yield "bandwidth", f"{describe_limits(vpc)}, on each node"
 
     nodes = sorted({pod.spec.node_name for pod in cluster.own_pods(DAEMON) if pod.is_ready})
     answers = for_each(nodes[:_MAX_NODES], lambda node: cluster.ask(node, "bandwidth"))
@@ -51,15 +51,15 @@ def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
 
 def check_pod(pod: Pod) -> Iterator[Finding]:
     if pod.subnet != DEFAULT_SUBNET and not pod.has_ended:
-        for cause in invalid_limits(pod):
+        for cause in invalid_limit_messages(pod):
             yield Finding(f"{pod}: {cause}, so it is ignored", HINT)
 
 
 def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:
-    for cause in invalid_limits(vpc):
+    for cause in invalid_limit_messages(vpc):
         yield Finding(f"{vpc}: {cause}, so the lowest one applies", HINT)
 
-    if summary(vpc):
+    if describe_limits(vpc):
         cluster.all(Pod, SYSTEM)  # loads the daemons' Pods
-    for warning in bandwidth.not_enforced(cluster.objects, vpc):
+    for warning in bandwidth.warn_if_not_enforced(cluster.objects, vpc):
         yield Finding(f"{vpc}: {warning.cause}", warning.hint)

@@ -26,12 +26,12 @@ from juneau.cli.kubectl.pod_status_summary import state
 from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
-from juneau.control.api.admission.tenancy import of_service
+from juneau.control.api.admission.tenancy import check_service_access
 from juneau.control.api.cluster_settings import SERVICE_CIDR_HINT
 from juneau.control.api.conversion import storage_keys
-from juneau.control.api.conversion.network_policies import policy_of, shortfalls
+from juneau.control.api.conversion.network_policies import policy_of, unenforced_part_messages
 from juneau.control.api.conversion.vpcs_and_services import service_of, vpc_of
-from juneau.control.api.discovery.table_row_formatter import rows
+from juneau.control.api.discovery.table_row_formatter import table_rows
 from juneau.control.api.graph.references import REFERENCES
 from juneau.control.api.ipam.pods_outside_pod_cidrs import POD_CIDR_HINT
 from juneau.control.api.resources import NetworkPolicy, Pod, Resource, Service, Subnet, Vpc, VpcEndpoint
@@ -100,7 +100,7 @@ def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
             yield bandwidth_report.of_vpc(cluster, resource)
             yield routed_subnet_report.of_vpc(cluster, resource)
         case _:
-            header, row = rows(type(resource), [resource], wide=True)
+            header, row = table_rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
     if isinstance(resource, res.RouteTable):
         yield router_report.of_table(cluster, resource)
@@ -289,7 +289,7 @@ def _callers(cluster: Cluster, service: Service) -> Iterator[Fact]:
     for kind in (Vpc, Subnet, VpcEndpoint):
         cluster.all(kind)  # loads them: a kind that was not read would look empty
     found = service_of(service)
-    if found and not of_service(cluster.objects, service, TRUSTING):
+    if found and not check_service_access(cluster.objects, service, TRUSTING):
         vpcs = {vpc.name: vpc for vpc in map(vpc_of, cluster.all(Vpc)) if vpc}
         callers = sorted(vpc.name for vpc in policy.callers_of(found, vpcs))
         yield "open to", f"Vpc {', '.join(callers)}" if callers else "no Vpc"
@@ -409,5 +409,5 @@ def of_policy(cluster: Cluster, given: NetworkPolicy) -> Iterator[Fact]:
         yield "selects", f"{pod}, {where}"
     if not running:
         yield "selects", "no Pod"
-    for text in shortfalls(given):
+    for text in unenforced_part_messages(given):
         yield "note", text

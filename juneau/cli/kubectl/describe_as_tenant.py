@@ -17,7 +17,7 @@ from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
 from juneau.control.api.resources.core import CALLER_ADDRESSES, NODE_PORTS
-from juneau.control.api.watch_selectors import VPC_LABEL, label_of
+from juneau.control.api.watch_selectors import VPC_LABEL, vpc_label_value
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 KINDS: Final = (Pod, Service, res.EndpointSlice, res.NetworkInterface, res.NetworkEndpoint, res.NetworkPolicy)
@@ -77,7 +77,7 @@ class RestrictedCluster(Cluster):
         if not label:
             return super().vpc_of(pod)
         known = (each.vpc for each in self.all(Service, pod.namespace))  # the label may be truncated
-        return next((vpc for vpc in known if label_of(vpc) == label), label)
+        return next((vpc for vpc in known if vpc_label_value(vpc) == label), label)
 
     def _ask(self, kind: type[Resource], namespace: str, *name: str) -> Forbidden | None:
         """Read all objects of a kind in `namespace`, or the named one, into the cache, once. Return the error

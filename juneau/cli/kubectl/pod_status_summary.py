@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from juneau.control.api.discovery.table_row_formatter import values
+from juneau.control.api.discovery.table_row_formatter import values_at_path
 from juneau.control.api.resources import Pod
 
 _REASONS: Final = (
@@ -23,7 +23,7 @@ def state(pod: Pod) -> str:
     if pod.is_ready:
         return "ready"
     status = pod.status.model_dump(by_alias=True)
-    reasons = (str(reason) for path in _REASONS for reason in values(status, path) if reason)
+    reasons = (str(reason) for path in _REASONS for reason in values_at_path(status, path) if reason)
     others = _not_ready(pod, status) if pod.status.phase == "Running" else iter(())
     return next(reasons, "") or next(others, pod.status.phase)
 

@@ -106,5 +106,5 @@ def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:
 def check_endpoint(cluster: Cluster, endpoint: VpcEndpoint) -> Iterator[Finding]:
     if endpoint.spec.serve_cluster_ip:
         service = cluster.get(Service, endpoint.spec.service.name, endpoint.spec.service.namespace)
-        for refusal in routed_subnets.unserved_cluster_ip(endpoint, service):
+        for refusal in routed_subnets.check_cluster_ip_is_served(endpoint, service):
             yield Finding(f"{endpoint}: {refusal.cause}", refusal.hint)

@@ -40,7 +40,7 @@ def check(cluster: Cluster, service: Service) -> Iterator[Finding]:
     if lacks_routing and not is_only_for_routes(cluster.objects, service):
         cause = f"{service} belongs to {owner}, which has no Service routing"
         yield Finding(cause, policy.routing_advice(owner.name))
-    closed = node_port_and_ingress.closed(cluster.objects, service)
+    closed = node_port_and_ingress.why_node_ports_are_closed(cluster.objects, service)
     if closed:
         yield Finding(f"{service}: {closed.cause}", closed.hint)
     yield from backends(cluster, service)

@@ -11,7 +11,7 @@ from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api import resources as res
 from juneau.control.api.admission.node_port_and_ingress import SERVICE_SUFFIX
-from juneau.control.api.conversion.network_policies import member_of, policy_of
+from juneau.control.api.conversion.network_policies import make_policy_pod, policy_of
 from juneau.control.api.resources import NetworkPolicy, Pod, Service, Subnet, Vpc
 from juneau.control.api.resources.core import NODE_PORTS, ServicePort
 from juneau.model.cluster import DEFAULT_VPC
@@ -154,7 +154,7 @@ def target_port(pod: Pod, port: ServicePort) -> int:
 
 
 def _allows(policies: list[Policy], pod: Pod, port: ServicePort, source: IPv4Address) -> bool:
-    member = member_of(pod.namespace, IPv4Address(0), pod.metadata.labels, pod.named_ports)
+    member = make_policy_pod(pod.namespace, IPv4Address(0), pod.metadata.labels, pod.named_ports)
     number = target_port(pod, port)
     flow = PolicyFlow(source, None, Protocol[port.protocol], number, number)
     return any(each.allows(Direction.INGRESS, member, flow, None) for each in policies)

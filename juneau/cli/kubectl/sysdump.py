@@ -23,7 +23,7 @@ from juneau.cli.kubectl.cluster_client import (
     for_each,
     full_name,
 )
-from juneau.control.api.discovery.table_row_formatter import values
+from juneau.control.api.discovery.table_row_formatter import values_at_path
 from juneau.control.api.resources import ALL, ANNOTATION, API_VERSION, Pod, Resource
 
 _LEFT_OUT: Final = "<left out>"
@@ -70,7 +70,7 @@ def _sources(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
         yield f"objects/{kind.plural}.json", partial(_objects, cluster, kind)
     for pod in cluster.all(Pod, SYSTEM):
         yield f"logs/{pod.name}.log", partial(_log, cluster, pod)
-        if any(values(pod.to_json(), ".status.containerStatuses[*].restartCount")):
+        if any(values_at_path(pod.to_json(), ".status.containerStatuses[*].restartCount")):
             yield f"logs/{pod.name}.previous.log", partial(_log, cluster, pod, "--previous")
     for node in {pod.spec.node_name for pod in cluster.own_pods(DAEMON)} - {""}:
         for what in ("progress", "drops", "denials", "flows", "listeners"):

@@ -16,22 +16,22 @@ TRANSIT_TABLE_IDS: Final = "transit-gateway-route-table-id"
 POD_INTERFACE: Final = "eth0"
 POD_ADDRESS_FIELD: Final = "status.podAddresses."
 
-_MAX: Final = 253
-_HASH: Final = "---"
+_MAX_NAME_LENGTH: Final = 253
+_HASH_SEPARATOR: Final = "---"
 """The separator before the hash in a name. Only names with a hash contain it."""
 
 
 def subnet_pool(subnet: str) -> str:
-    return _name(f"subnet-ip-{subnet}")
+    return _valid_name(f"subnet-ip-{subnet}")
 
 
 def endpoint_pool(vpc: str) -> str:
-    return _name(f"vpc-endpoint-ip-{vpc}")
+    return _valid_name(f"vpc-endpoint-ip-{vpc}")
 
 
 def claim(pool: str, owner: Key, attribute: str) -> str:
     field = attribute.lower().replace(".", "-", 2)
-    return _join(pool, owner.kind.lower(), owner.namespace, owner.name, field)
+    return _joined_name(pool, owner.kind.lower(), owner.namespace, owner.name, field)
 
 
 def rollback_guards(gateway: Key) -> tuple[str, str]:
@@ -52,33 +52,40 @@ def is_claim_of(pool: str, name: str) -> bool:
     """Return whether `name` may be the generated name of an AllocationClaim of `pool`. Any name with a hash
     counts, because it may have been truncated.
     """
-    return name.startswith(f"{pool}--") or _HASH in name
+    return name.startswith(f"{pool}--") or _HASH_SEPARATOR in name
 
 
 def lease(pool: str, value: AllocationValue) -> str:
-    return _join(pool, str(value))
+    return _joined_name(pool, str(value))
 
 
 def nat_attachment(node: str, vpc: str) -> str:
-    return _join(node, vpc)
+    return _joined_name(node, vpc)
 
 
 def interface(pod: str, interface: str = POD_INTERFACE) -> str:
-    return _name(f"{pod}.{interface}")
+    return _valid_name(f"{pod}.{interface}")
 
 
-def _join(*parts: str) -> str:
+def _joined_name(*parts: str) -> str:
     given = [part for part in parts if part]
-    return _name("--".join(given), "\0".join(given), ambiguous=any("--" in part for part in given))
+    return _valid_name("--".join(given), "\0".join(given), ambiguous=any("--" in part for part in given))
 
 
-def _name(wanted: str, source: str = "", *, ambiguous: bool = False) -> str:
+def _valid_name(wanted: str, source: str = "", *, ambiguous: bool = False) -> str:
     """Return `wanted` as an object name. If it is too long, has invalid characters, contains "---" or is
     `ambiguous`, sanitize and truncate it, and append "---" and a hash of `source`, which defaults to
     `wanted`. Set `ambiguous` if another object could have the same `wanted`.
     """
     valid = re.sub(r"[^a-z0-9.-]", "-", wanted)
-    if valid == wanted and len(wanted) <= _MAX and _HASH not in wanted and not ambiguous:
+    if (
+        valid == wanted
+        and len(wanted) <= _MAX_NAME_LENGTH
+        and _HASH_SEPARATOR not in wanted
+        and not ambiguous
+    ):
         return wanted
     digest = blake2b((source or wanted).encode(), digest_size=8).hexdigest()
-    return valid[: _MAX - len(_HASH) - len(digest)].rstrip("-.") + _HASH + digest
+    return (
+        valid[: _MAX_NAME_LENGTH - len(_HASH_SEPARATOR) - len(digest)].rstrip("-.") + _HASH_SEPARATOR + digest
+    )

@@ -15,7 +15,7 @@ EndpointSlices. Objects without it are sent to all nodes.
 _LABEL_LENGTH: Final = 63
 
 
-def label_of(vpc: str) -> str:
+def vpc_label_value(vpc: str) -> str:
     """Return the value of VPC_LABEL for a Vpc: its name, cut to 63 characters. Two long names may get the
     same value, and nodes then receive the objects of both Vpcs.
     """

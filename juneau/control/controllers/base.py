@@ -11,7 +11,7 @@ from juneau.control.api import generated_names
 from juneau.control.api.admission import Refusal, size_limits, tenancy
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED, Installation
 from juneau.control.api.conversion.recorded_addresses import ADDRESS_KEPT
-from juneau.control.api.graph.deletion_protection import DELETING, FINALIZER, awaited_user
+from juneau.control.api.graph.deletion_protection import DELETING, FINALIZER, find_blocking_user
 from juneau.control.api.graph.object_index import Objects, only_status_differs
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -177,13 +177,13 @@ class Controller(Generic[R]):
     def not_allowed(self, inside: Resource, subnet: str) -> Refusal | None:
         """Return why the namespace of the object `inside` may not use `subnet`, or None if it may."""
         namespace = tenancy.namespace_of(self.objects, inside)
-        return tenancy.into_subnet(self.objects, namespace, subnet, self.installation.tenancy)
+        return tenancy.check_subnet_access(self.objects, namespace, subnet, self.installation.tenancy)
 
     def above_limits(self, resource: R) -> Condition | None:
         """Return the False condition WithinLimits if the object exceeds a limit on its lists, and otherwise
         None. Such an object was stored before the limit existed, or without admission.
         """
-        for found in size_limits.excess(self.objects, resource, resource):
+        for found in size_limits.exceeded_limits(self.objects, resource, resource):
             text = f"{found}; {found.limit.stored}, but it cannot grow: {found.limit.hint}"
             return condition(WITHIN_LIMITS, False, "TooLarge", text)
         return None
@@ -208,7 +208,7 @@ class Controller(Generic[R]):
             await self.report(resource, ready(False, DELETING, waits))
 
     def _waits_for(self, deleted: Resource) -> str:
-        found = awaited_user(self.objects, deleted)
+        found = find_blocking_user(self.objects, deleted)
         if found:
             reference, user = found
             return f"waits until {user} is deleted, which uses it ({reference.field})"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from juneau.control.api.admission.private_dns import full_name
+from juneau.control.api.admission.private_dns import check_full_name
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.resources import (
     Condition,
@@ -71,7 +71,7 @@ class DNSRecordController(Controller[DNSRecord]):
 
     async def reconcile(self, record: DNSRecord) -> None:
         try:
-            found = await dns_name_conflicts.addresses(self.objects, record, self._vpc(record))
+            found = await dns_name_conflicts.resolve_record(self.objects, record, self._vpc(record))
         except dns_name_conflicts.UnusableRecord as error:
             await self.report(record, ready(False, error.reason, str(error)), addresses=())
         else:
@@ -92,7 +92,7 @@ class DNSRecordController(Controller[DNSRecord]):
                 "ZoneNotReady", f"DNSZone {name} is not ready: see its conditions"
             )
         # Admission skips this check if the record was created before its zone.
-        for refusal in full_name(self.objects, record, self.installation):
+        for refusal in check_full_name(self.objects, record, self.installation):
             raise dns_name_conflicts.UnusableRecord("InvalidName", refusal.message)
         older = dns_name_conflicts.older_record(self.objects, record)
         if older:

@@ -127,7 +127,7 @@ class PoolController(Controller[AllocationPool]):
         drop the cached text of that annotation, and yield the Subnet's pool to be reconciled.
         """
         # Only the addresses of StatefulSet Pods' interfaces and of virtual services' claims are recorded.
-        entry = recorded_addresses.lasting(changed)
+        entry = recorded_addresses.entry_to_record(changed)
         if not entry:
             return
         subnet_name, holder, address = entry
@@ -193,7 +193,7 @@ class PoolController(Controller[AllocationPool]):
 
         old_status = owner.status
         new_status = old_status.with_conditions(
-            [address_usage.state(owner, usage)], generation=old_status.observed_generation
+            [address_usage.availability_condition(owner, usage)], generation=old_status.observed_generation
         )
         if new_status.conditions == old_status.conditions and usage == old_status.addresses:
             return None
@@ -233,7 +233,9 @@ class PoolController(Controller[AllocationPool]):
         record = self._records.get(subnet.name)
         # The cached result is valid before and after we write it, but not after anyone else's write.
         if record is None or annotation not in (record.text, record.replaces):
-            record = _Record(*recorded_addresses.updated(self.objects, subnet), replaces=annotation)
+            record = _Record(
+                *recorded_addresses.updated_annotation(self.objects, subnet), replaces=annotation
+            )
             self._records[subnet.name] = record
         return record.text, record.left_out
 
@@ -252,7 +254,7 @@ class LeaseController(Controller[AllocationLease]):
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         if isinstance(changed, Vpc):
-            yield from caller_ranges.leases_named(self.objects, changed.name)
+            yield from caller_ranges.leases_for_vpc_name(self.objects, changed.name)
 
     async def reconcile(self, lease: AllocationLease) -> None:
         """Report whether the lease of a Vpc's source address range (caller range) is still in use. Delete any

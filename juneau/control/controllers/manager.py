@@ -25,7 +25,7 @@ from juneau.base.time_slices import by_steps, checkpoint
 from juneau.control.api import generated_names
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.recorded_addresses import only_record_differs
-from juneau.control.api.graph.references import targets
+from juneau.control.api.graph.references import referenced_keys
 from juneau.control.api.graph.tenant_attribution import tenant_of
 from juneau.control.api.ipam.address_usage import only_usage_differs
 from juneau.control.api.resources import (
@@ -192,8 +192,8 @@ class Manager:
         """
         if old is not None and (new is None or not has_same_request(old, new)):
             yield from self._linked(old, heeding)
-            kept = {target for _, target in targets(new)} if new else set()
-            for _, target in targets(old):
+            kept = {target for _, target in referenced_keys(new)} if new else set()
+            for _, target in referenced_keys(old):
                 found = self.informer.objects.at(target)
                 if found is not None and found.is_deleted:
                     yield target  # its finalizer may be removable now

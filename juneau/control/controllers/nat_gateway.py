@@ -41,7 +41,7 @@ class NATGatewayController(Controller[NATGateway]):
                 for address in map(str, changed.spec.egress_addresses):
                     yield from self.objects.with_egress_address(NATGateway, address)
             case Node():
-                for address in egress_addresses.own_addresses(changed):
+                for address in egress_addresses.primary_addresses(changed):
                     yield from self.objects.with_egress_address(NATGateway, address)
             case RouteTable() | Subnet():
                 yield from self.objects.referring(NATGateway, Key("Vpc", changed.spec.vpc))
@@ -98,7 +98,7 @@ class NATGatewayController(Controller[NATGateway]):
         """
         claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
         table_id = claimed_id(claim)
-        refusals = nat_gateways.gateway(self.objects, gateway, None, self.installation)
+        refusals = nat_gateways.validate_nat_gateway(self.objects, gateway, None, self.installation)
         state = (
             self.missing(Key("Vpc", gateway.spec.vpc))
             or self.refusal(gateway, "NotAllowed", refusals)
@@ -118,7 +118,9 @@ class NATGatewayController(Controller[NATGateway]):
 
     def _routed(self, gateway: NATGateway) -> Condition:
         tables = (
-            t for t in self.objects.referring(RouteTable, gateway) if not nat_gateways.foreign(t, gateway)
+            t
+            for t in self.objects.referring(RouteTable, gateway)
+            if not nat_gateways.vpc_mismatch_message(t, gateway)
         )
         vias = (via for table in tables for via in _written_routes(table))
         if any(via.type == "natGateway" and via.nat_gateway == gateway.name for via in vias):

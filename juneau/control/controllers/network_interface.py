@@ -31,7 +31,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
-from juneau.control.api.watch_selectors import VPC_LABEL, label_of
+from juneau.control.api.watch_selectors import VPC_LABEL, vpc_label_value
 from juneau.control.controllers.base import (
     Controller,
     condition,
@@ -99,7 +99,7 @@ class PodController(Controller[Pod]):
         spec = NetworkInterfaceSpec(
             pod_ref=reference, node_name=pod.spec.node_name, subnet=subnet.name, address=pod.pinned_address
         )
-        vpc_label = label_of(subnet.spec.vpc)
+        vpc_label = vpc_label_value(subnet.spec.vpc)
 
         # The interface may be that of an earlier Pod with this name. After a Conflict, we are called again.
         if existing is not None:
@@ -341,7 +341,7 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
             await self.disown(attachment)
             return
 
-        label = label_of(vpc.name)
+        label = vpc_label_value(vpc.name)
         if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release created it
             attachment = await self.store.label(attachment.with_metadata(labels={VPC_LABEL: label}))
             self.learn(attachment)

@@ -18,7 +18,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.api.resources.core import NODE_ABSENT, STARTUP_TAINT
-from juneau.control.api.watch_selectors import VPC_LABEL, Selector, label_of
+from juneau.control.api.watch_selectors import VPC_LABEL, Selector, vpc_label_value
 from juneau.control.controllers.base import Controller
 from juneau.control.store.interface import StoreError
 
@@ -67,7 +67,7 @@ class NodeController(Controller[Node]):
         for vpc in list(self._providers.values()):
             name = generated_names.nat_attachment(node.name, vpc.name)
             if not self._is_made(name, vpc.name):
-                metadata = ObjectMeta(name=name, labels={VPC_LABEL: label_of(vpc.name)})
+                metadata = ObjectMeta(name=name, labels={VPC_LABEL: vpc_label_value(vpc.name)})
                 spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
                 await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
 

@@ -53,7 +53,7 @@ class VpcPeeringController(Controller[VpcPeering]):
         one, other = (Key("Vpc", name) for name in peering.spec.vpcs)
         problem = self.missing(one, other)
         if problem is None and not _was_checked(peering):
-            refusals = cidr_overlaps.between(self.objects, one.name, [other], self.installation)
+            refusals = cidr_overlaps.check_connection(self.objects, one.name, [other], self.installation)
             problem = self.refusal(peering, "Overlapping", refusals)
         await self.report(peering, problem or ready(True, "ReconcileSucceeded"))
 
@@ -108,10 +108,10 @@ class TransitGatewayAttachmentController(Controller[TransitGatewayAttachment]):
         needed += [Key("TransitGatewayRouteTable", name) for name in tables]
         spec = attachment.spec
         used = sorted(attachment.tables)
-        foreign = inter_vpc.foreign_tables(self.objects, spec.transit_gateway, used)
+        foreign = inter_vpc.check_tables_belong_to_gateway(self.objects, spec.transit_gateway, used)
         problem = self.missing(*needed) or self.refusal(attachment, "RouteTableForeign", foreign)
         if problem is None and not _was_checked(attachment):
-            refusals = cidr_overlaps.between(self.objects, spec.vpc, used, self.installation)
+            refusals = cidr_overlaps.check_connection(self.objects, spec.vpc, used, self.installation)
             problem = self.refusal(attachment, "Overlapping", refusals)
         await self.report(attachment, problem or ready(True, "ReconcileSucceeded"))
 

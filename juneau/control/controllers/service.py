@@ -48,7 +48,7 @@ class ServiceController(Controller[Service]):
             yield Key("Service", changed.service, changed.namespace)
         if isinstance(changed, RouteTable):
             yield from (route.via.router.key for route in changed.spec.routes if route.via.router)
-        yield from tenancy.services_concerned(self.objects, changed, self.installation.tenancy)
+        yield from tenancy.services_affected_by(self.objects, changed, self.installation.tenancy)
 
     async def reconcile(self, service: Service) -> None:
         placed = with_vpc(self.objects, service)
@@ -90,14 +90,14 @@ class ServiceController(Controller[Service]):
             return missing
         slices = self.objects.referring(EndpointSlice, service)
         async for part in paced([(each,) for each in slices] or [()]):
-            for reason, problem in unserved_service_reasons.problems(
+            for reason, problem in unserved_service_reasons.find_problems(
                 self.objects, service, self.installation, part
             ):
                 return ready(False, reason, problem.message)
         return None
 
     def _caller_addresses(self, service: Service) -> Condition | None:
-        found = caller_addresses.without_effect(self.objects, service)
+        found = caller_addresses.why_without_effect(self.objects, service)
         if found is None:
             return None
         reason, problem = found
@@ -106,12 +106,12 @@ class ServiceController(Controller[Service]):
     def _node_ports(self, service: Service, problem: Condition | None) -> Condition | None:
         if service.vpc == DEFAULT_VPC or not service.has_node_ports:
             return None
-        closed = node_port_and_ingress.closed(self.objects, service)
+        closed = node_port_and_ingress.why_node_ports_are_closed(self.objects, service)
         if closed:
             return condition(NODE_PORTS, False, "NodePortsNotAllowed", closed.message)
         if problem is not None and problem.reason in _LEFT_OUT:
             return problem
-        ignored = node_port_and_ingress.ignored(service, self.objects.get(Vpc, service.vpc))
+        ignored = node_port_and_ingress.warn_of_ignored_fields(service, self.objects.get(Vpc, service.vpc))
         return condition(NODE_PORTS, True, "Open", "; ".join(map(str, ignored)))
 
 

@@ -15,7 +15,7 @@ from juneau.control.api import generated_names
 from juneau.control.api.admission import tenancy, vpc_api_server_address
 from juneau.control.api.conversion import caller_ranges, storage_keys
 from juneau.control.api.conversion.recorded_addresses import ADDRESS_KEPT
-from juneau.control.api.graph.deletion_protection import users
+from juneau.control.api.graph.deletion_protection import blocking_users
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationLease,
@@ -128,7 +128,7 @@ class VpcController(Controller[Vpc]):
             caller_ranges=(cidr,) if cidr else (),
         )
         if cidr is not None:
-            await self.record(vpc.key, caller_ranges.record(vpc, cidr))
+            await self.record(vpc.key, caller_ranges.annotation_value(vpc, cidr))
         if vpc.name != DEFAULT_VPC:  # it has no services, and a restore never creates it
             await self.annotate(vpc.key, storage_keys.annotation_of(vpc))
 
@@ -152,7 +152,7 @@ class VpcController(Controller[Vpc]):
         held = caller_ranges.lease_of(self.objects, vpc)
         if held is not None:
             return caller_ranges.range_in(held)
-        cidr = caller_ranges.earlier(vpc)
+        cidr = caller_ranges.earlier_range(vpc)
         if cidr is None or caller_ranges.lease_at(self.objects, cidr) is not None:
             cidr = await self._free_range() if self._needs_range(vpc) else None
         if cidr is not None:
@@ -166,10 +166,10 @@ class VpcController(Controller[Vpc]):
         If there is none, delete the lease that was released the longest ago, provided that its reuse delay is
         over, and return its range. Otherwise return None.
         """
-        cidr = caller_ranges.never_used(self.objects, self.installation, secrets.randbits(32))
+        cidr = caller_ranges.find_never_used_range(self.objects, self.installation, secrets.randbits(32))
         if cidr is not None:
             return cidr
-        released = caller_ranges.longest_released(self.objects, self.installation, now())
+        released = caller_ranges.find_longest_released_lease(self.objects, self.installation, now())
         if released is None:
             return None
         await self.disown(released)
@@ -183,7 +183,7 @@ class VpcController(Controller[Vpc]):
                 " ago, so Pods cannot call Services with caller addresses: enlarge the chart's callerPool"
             )
             yield condition(CALLER_RANGE, False, "Exhausted", text)
-        earlier = caller_ranges.earlier(vpc)
+        earlier = caller_ranges.earlier_range(vpc)
         if earlier not in (None, cidr):
             text = f"the caller range was {earlier}, which another Vpc has had since: update your backends"
             yield condition(ADDRESS_KEPT, False, "AddressChanged", text)
@@ -193,8 +193,9 @@ class VpcController(Controller[Vpc]):
             yield moved
 
     def _api_server_condition(self, vpc: Vpc) -> Condition:
-        for found in vpc_api_server_address.hidden(self.objects, vpc, self.installation):
-            return condition(_API_SERVER, False, "AddressInUse", found.message)
+        conflict = vpc_api_server_address.find_api_server_conflict(self.objects, vpc, self.installation)
+        if conflict:
+            return condition(_API_SERVER, False, "AddressInUse", conflict.message)
         service = self.objects.at(vpc_api_server_address.SERVICE)
         if not isinstance(service, Service) or not service.has_cluster_ip:
             text = f"{vpc_api_server_address.SERVICE} does not exist, or has no IPv4 ClusterIP"
@@ -216,7 +217,7 @@ class VpcController(Controller[Vpc]):
             await self.own(vpc, AllocationPool(metadata=ObjectMeta(name=name), spec=spec))
             return
         old = self.objects.get(AllocationPool, name)
-        if old is not None and not any(users(self.objects, old)):
+        if old is not None and not any(blocking_users(self.objects, old)):
             await self.disown(old)
 
     def _too_many_nodes(self, vpc: Vpc) -> str:

@@ -56,7 +56,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         for vpc in owners_of_old_pool(changed):
             yield from self.objects.referring(VpcEndpoint, vpc)
-        for service in tenancy.services_concerned(self.objects, changed, self.installation.tenancy):
+        for service in tenancy.services_affected_by(self.objects, changed, self.installation.tenancy):
             yield from self.objects.referring(VpcEndpoint, service)
         match changed:
             case Vpc():
@@ -285,7 +285,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         if owner is None:
             hint = f"create it, or correct the annotation {ANNOTATION}vpc"
             return _refused("ServiceVpcNotFound", f"{whose} does not exist: {hint}")
-        refusal = tenancy.of_service(self.objects, service, self.installation.tenancy)
+        refusal = tenancy.check_service_access(self.objects, service, self.installation.tenancy)
         if refusal:
             return _refused("NamespaceNotAllowed", f"{key}: {refusal.message}")
         is_foreign = owner.name != endpoint.spec.vpc

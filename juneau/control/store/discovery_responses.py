@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Any, Final
 
-from juneau.control.api.discovery.table_row_formatter import rows
+from juneau.control.api.discovery.table_row_formatter import table_rows
 from juneau.control.api.resources import ALL, Resource
 from juneau.control.store import paths
 
@@ -28,7 +28,7 @@ def discovery(served_kinds: Iterable[type[Resource]] = ALL) -> Iterator[tuple[st
 
 def table(kind: type[Resource], objects: Iterable[Resource], version: str) -> dict[str, Any]:
     objects = list(objects)
-    header, *cells = rows(kind, objects, wide=True)
+    header, *cells = table_rows(kind, objects, wide=True)
     wide = (False, *(column.wide for column in kind.columns))
     return {
         "apiVersion": "meta.k8s.io/v1",

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from juneau.control.api.admission import Refusal, caller_addresses
-from juneau.control.api.admission.refusal_and_common_rules import first_of
+from juneau.control.api.admission.refusal_and_common_rules import truncate_refusals
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import ObjectMeta, Pod, PodSpec
 
@@ -18,15 +18,15 @@ def is_daemon_set(request: Mapping[str, Any]) -> bool:
 
 
 def warnings(objects: Objects, request: Mapping[str, Any]) -> list[Refusal]:
-    return first_of(_warnings(objects, pod_of(request), request["object"].get("spec", {})))
+    return truncate_refusals(_warnings(objects, pod_of(request), request["object"].get("spec", {})))
 
 
 def _warnings(objects: Objects, pod: Pod, spec: Mapping[str, Any]) -> Iterator[Refusal]:
-    yield from caller_addresses.of_backend(objects, pod, "its Pods are")
+    yield from caller_addresses.backend_warnings(objects, pod, "its Pods are")
     max_surge = spec.get("updateStrategy", {}).get("rollingUpdate", {}).get("maxSurge", 0)
     if max_surge not in (0, "0%"):
         return
-    for service in caller_addresses.services_of(objects, pod):
+    for service in caller_addresses.services_selecting(objects, pod):
         if service.spec.internal_traffic_policy == "Local":
             cause = f"{service} uses only the backend on the caller's node, so each update refuses requests"
             yield Refusal(cause, "set updateStrategy.rollingUpdate to {maxSurge: 1, maxUnavailable: 0}")

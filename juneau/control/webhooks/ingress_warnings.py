@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from juneau.control.api.admission import Refusal, node_port_and_ingress
-from juneau.control.api.admission.refusal_and_common_rules import first_of
+from juneau.control.api.admission.refusal_and_common_rules import truncate_refusals
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
 
@@ -19,8 +19,10 @@ def warnings(objects: Objects, request: Mapping[str, Any]) -> list[Refusal]:
     ports: dict[Key, set[int | str]] = {}
     for name, port in _services(request["object"].get("spec")):
         ports.setdefault(Key("Service", name, str(request.get("namespace", ""))), set()).add(port)
-    refusals = (node_port_and_ingress.of_backend(objects, key, used) for key, used in ports.items())
-    return first_of(each for each in refusals if each is not None)
+    refusals = (
+        node_port_and_ingress.ingress_backend_warning(objects, key, used) for key, used in ports.items()
+    )
+    return truncate_refusals(each for each in refusals if each is not None)
 
 
 def _services(part: object) -> Iterator[tuple[str, int | str]]:

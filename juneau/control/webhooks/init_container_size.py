@@ -12,7 +12,7 @@ import logging
 from typing import Any, Final
 
 from juneau.control.api.resources import Pod
-from juneau.control.api.resources.quantities import quantity
+from juneau.control.api.resources.quantities import parse_quantity
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.interface import StoreError
 
@@ -85,8 +85,8 @@ def _capped(resources: dict[str, Any], minimums: list[dict[str, str]]) -> dict[s
     capped = {bound: dict(amounts) for bound, amounts in resources.items()}
     for name in _LIMITS:
         needed = _LIMITS[name] if name in resources.get("limits", ()) else _REQUESTS[name]
-        cap = max([needed, *(each[name] for each in minimums if name in each)], key=quantity)
+        cap = max([needed, *(each[name] for each in minimums if name in each)], key=parse_quantity)
         for amounts in capped.values():
             if name in amounts:
-                amounts[name] = min(amounts[name], cap, key=quantity)
+                amounts[name] = min(amounts[name], cap, key=parse_quantity)
     return capped

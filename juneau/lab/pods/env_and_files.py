@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import ConfigMap, Pod, Secret, Service
-from juneau.control.api.resources.quantities import quantity
+from juneau.control.api.resources.quantities import parse_quantity
 from juneau.lab.pods.supported_pod_fields import (
     Container,
     DownwardApiFile,
@@ -203,7 +203,7 @@ class PodConfiguration:
 
 def _quantity(value: object) -> Fraction:
     try:
-        return quantity(value)
+        return parse_quantity(value)
     except ValueError as error:
         raise InvalidReference(str(error)) from None
 

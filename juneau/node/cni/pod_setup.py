@@ -270,7 +270,9 @@ class Attachments:
 
     def _refusal(self, interface: NetworkInterface) -> Refusal | None:
         namespace = tenancy.namespace_of(self._objects, interface)
-        return tenancy.into_subnet(self._objects, namespace, interface.spec.subnet, self._reconciler.tenancy)
+        return tenancy.check_subnet_access(
+            self._objects, namespace, interface.spec.subnet, self._reconciler.tenancy
+        )
 
     def _interface(self, pod: PodName) -> NetworkInterface | None:
         interface = self._objects.get(NetworkInterface, _interface_name(pod), pod.namespace)

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from juneau.control.api import resources as res
-from juneau.control.api.admission.tenancy import of_backend
+from juneau.control.api.admission.tenancy import check_backend_access
 from juneau.control.api.graph.object_index import Objects
 from juneau.model.cluster import (
     ClusterView,
@@ -89,7 +89,9 @@ def _allowed_part(objects: Objects, found: res.EndpointSlice, tenancy: Tenancy) 
     service = objects.get(res.Service, found.service, found.namespace)
     if service is None:
         return found
-    allowed = [each for each in found.endpoints or () if not of_backend(objects, service, each, tenancy)]
+    allowed = [
+        each for each in found.endpoints or () if not check_backend_access(objects, service, each, tenancy)
+    ]
     return found.model_copy(update={"endpoints": allowed})
 
 

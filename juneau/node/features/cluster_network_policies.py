@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from juneau.control.api import resources as res
-from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, names_of
+from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, domain_name_rules_of
 from juneau.model.cluster import (
     DEFAULT_SUBNET,
     DEFAULT_VPC,
@@ -66,7 +66,7 @@ _PEER_AT: Final = Index(Peer, lambda peer: (peer.subnet, peer.member.address))
 class ClusterNetworkPolicies(Feature[_Key]):
     kinds = (
         Kind(res.Node, NodeLabels, lambda found, *_: NodeLabels(found.name, found.metadata.labels)),
-        Kind(res.ClusterNetworkPolicy, PolicyNames, lambda found, *_: names_of(found)),
+        Kind(res.ClusterNetworkPolicy, PolicyNames, lambda found, *_: domain_name_rules_of(found)),
         Kind(res.ClusterNetworkPolicy, ClusterPolicy, lambda found, *_: cluster_policy_of(found)),
     )
     triggers = (ClusterPolicy, *_WITH_ADDRESSES)

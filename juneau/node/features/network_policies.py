@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeAlias
 from juneau.base.interruptible_work import Steps
 from juneau.base.time_slices import run_paced
 from juneau.control.api import resources as res
-from juneau.control.api.conversion.network_policies import have_same_spec, member_of, policy_of
+from juneau.control.api.conversion.network_policies import have_same_spec, make_policy_pod, policy_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources.network_policy import NetworkPolicySpec
 from juneau.model import cluster as model
@@ -77,7 +77,7 @@ def _peer(interface: res.NetworkInterface, objects: Objects, _: ClusterView) -> 
     pod = objects.get(res.Pod, name, namespace)
     labels = pod.metadata.labels if pod else status.pod_labels
     ports = pod.named_ports if pod else status.named_ports
-    member = member_of(namespace, IPv4Address(status.address), labels, ports, name)
+    member = make_policy_pod(namespace, IPv4Address(status.address), labels, ports, name)
     return Peer(namespace, name, interface.spec.subnet, member)
 
 

@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.control.api import resources as res
-from juneau.control.api.admission.tenancy import of_service
+from juneau.control.api.admission.tenancy import check_service_access
 from juneau.control.api.conversion.vpcs_and_services import service_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
@@ -46,7 +46,7 @@ _SHOWN: Final = 1024
 
 
 def _service(service: res.Service, objects: Objects, view: ClusterView) -> Service | None:
-    if of_service(objects, service, view.tenancy):
+    if check_service_access(objects, service, view.tenancy):
         return None  # its namespace may not use its Vpc
     return service_of(service)
 

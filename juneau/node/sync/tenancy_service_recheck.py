@@ -7,7 +7,7 @@ from functools import cache, partial
 
 from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
-from juneau.control.api.admission.tenancy import into_subnet, into_vpc, services_concerned
+from juneau.control.api.admission.tenancy import check_subnet_access, check_vpc_access, services_affected_by
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import DEFAULT_VPC
@@ -47,7 +47,7 @@ class TenancyChanges:
         if not versions:
             return
         differs = cache(partial(self._differs, versions))
-        found = (services_concerned(self._objects, each, self._tenancy) for each in versions if each)
+        found = (services_affected_by(self._objects, each, self._tenancy) for each in versions if each)
         seen: set[Key] = set()
         async for service in paced(service for services in found for service in services):
             if service.key not in seen and differs(service.vpc):
@@ -76,8 +76,8 @@ class TenancyChanges:
         objects = self._objects
         tenancy = self._tenancy
         subnets = (each for each in objects.referring(res.Subnet, Key("Vpc", vpc)) if _has_selector(each))
-        refusals = (into_subnet(objects, namespace, each.name, tenancy) for each in subnets)
-        return tuple(each is None for each in (into_vpc(objects, namespace, vpc, tenancy), *refusals))
+        refusals = (check_subnet_access(objects, namespace, each.name, tenancy) for each in subnets)
+        return tuple(each is None for each in (check_vpc_access(objects, namespace, vpc, tenancy), *refusals))
 
 
 def _has_selector(subnet: res.Subnet) -> bool:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.watch_selectors import UNLABELLED, Selector, label_of
+from juneau.control.api.watch_selectors import UNLABELLED, Selector, vpc_label_value
 from juneau.model.cluster import DEFAULT_VPC, TO_OTHER_VPCS
 
 _REASONS: Final = (res.Pod, res.Vpc, res.RouteTable, res.Service)
@@ -57,8 +57,8 @@ def labels(needs: Collection[WatchGroup]) -> dict[type[res.Resource], frozenset[
     """Return, by kind, the values of the VPC label that the informer must select to watch the groups `needs`.
     A value is a Vpc's name, cut to 63 characters.
     """
-    pods = frozenset(label_of(each.vpc) for each in needs if not each.nat_sources)
-    sources = frozenset(label_of(each.vpc) for each in needs if each.nat_sources)
+    pods = frozenset(vpc_label_value(each.vpc) for each in needs if not each.nat_sources)
+    sources = frozenset(vpc_label_value(each.vpc) for each in needs if each.nat_sources)
     return {res.NetworkInterface: pods, res.EndpointSlice: pods, res.ServiceNATAttachment: sources}
 
 

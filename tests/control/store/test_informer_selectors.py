@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.control.api.resources import Namespace, ObjectMeta
-from juneau.control.api.watch_selectors import UNLABELLED, VPC_LABEL, Selector, label_of
+from juneau.control.api.watch_selectors import UNLABELLED, VPC_LABEL, Selector, vpc_label_value
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.informer import Informer
 from juneau.testing.network import Network
@@ -73,4 +73,4 @@ async def test_earlier_events_of_a_new_label_are_not_reported():
 
 
 def test_a_long_name_makes_a_valid_label():
-    assert label_of("a" * 62 + "-b") == "a" * 62
+    assert vpc_label_value("a" * 62 + "-b") == "a" * 62

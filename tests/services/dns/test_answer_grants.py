@@ -9,7 +9,7 @@ import dns.rcode
 import pytest
 
 from bench.scale.fake_kernel import DictMap
-from juneau.control.api.conversion.cluster_network_policies import names_of
+from juneau.control.api.conversion.cluster_network_policies import domain_name_rules_of
 from juneau.control.api.resources import ClusterNetworkPolicy
 from juneau.model import virtual_service_settings
 from juneau.model.cluster import DnsRecord, DnsZone
@@ -158,7 +158,7 @@ async def test_the_grants_of_one_reply_are_bounded(node):
 async def test_a_vpc_gets_no_grants_for_the_policies_of_other_tenants(node):
     subject = {"namespaces": {"matchLabels": {"team": "a"}}}
     given = manifest(egress("Accept", {"domainNames": [WWW]}), subject=subject)
-    policy = names_of(ClusterNetworkPolicy.model_validate(given))
+    policy = domain_name_rules_of(ClusterNetworkPolicy.model_validate(given))
     node.put(policy, NamespaceLabels("default", {}), NamespaceLabels("default-b", {}))
     await node.ask(tenant=BETA)
     assert not node.held

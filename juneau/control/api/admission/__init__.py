@@ -30,26 +30,26 @@ from juneau.control.api.admission import (
     vpc_storage_keys,
 )
 from juneau.control.api.admission import warnings as admission_warnings
-from juneau.control.api.admission.cluster_network_policies import cluster_network_policy
-from juneau.control.api.admission.network_policy_limits import network_policy
+from juneau.control.api.admission.cluster_network_policies import validate_cluster_network_policy
+from juneau.control.api.admission.network_policy_limits import validate_network_policy
 from juneau.control.api.admission.refusal_and_common_rules import (
     Denied,
     Refusal,
     Warnings,
-    changed,
-    first_of,
-    unknown,
-    unusable,
+    check_immutable_fields,
+    check_references,
+    check_unknown_keys,
+    truncate_refusals,
 )
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion import recorded_addresses
 from juneau.control.api.graph.deletion_protection import (
     FINALIZER,
+    blocking_users,
     helm_release,
     is_from_git,
     live_root_owner,
     opts_out_of_pruning,
-    users,
 )
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
@@ -83,7 +83,7 @@ RULES: Final[dict[str, Callable[[Objects, Any, Any, Installation], Iterator[Refu
 the old one or None, and the installation.
 """
 
-_LISTED: Final = 3
+_MAX_LISTED_USERS: Final = 3
 
 
 class Admission:
@@ -102,17 +102,21 @@ class Admission:
         """
         if new is None:
             assert old is not None
-            _enforce(old, _deletion(objects, old), warnings)
+            _deny_or_warn(old, _check_deletion(objects, old), warnings)
             if warnings is not None:
-                warnings += first_of(leftover_grants.warnings(objects, old))
+                warnings += truncate_refusals(leftover_grants.warnings(objects, old))
             return None
-        _enforce(new, size_limits.growth(objects, new, old), warnings)
+        _deny_or_warn(new, size_limits.check_growth(objects, new, old), warnings)
         made = self._mutated(objects, new, old)
-        found = (refusal for _, refusal in _review(objects, made, old, self._installation))
-        _enforce(made, (each.as_warning() if each.waits else each for each in found), warnings)
+        found = (refusal for _, refusal in _check_change(objects, made, old, self._installation))
+        _deny_or_warn(made, (each.as_warning() if each.waits else each for each in found), warnings)
         if warnings is not None:
-            warnings += first_of(isolation_warnings.find(objects, made, old, self._installation.tenancy))
-            warnings += first_of(admission_warnings.find(objects, new, made, old, self._installation))
+            warnings += truncate_refusals(
+                isolation_warnings.find_warnings(objects, made, old, self._installation.tenancy)
+            )
+            warnings += truncate_refusals(
+                admission_warnings.find_warnings(objects, new, made, old, self._installation)
+            )
         return made
 
     @property
@@ -135,24 +139,24 @@ class Admission:
         if isinstance(new, Vpc) and isinstance(old, Vpc):
             new = vpc_storage_keys.with_key_kept(new, old)
         if isinstance(new, Vpc):
-            new = bandwidth.with_record(new, old)
+            new = bandwidth.with_limits_recorded(new, old)
         new = without_earlier_owner(objects, new, old)
         if type(new) not in PROTECTED or FINALIZER in new.metadata.finalizers or (old and old.is_deleted):
             return new
         return new.with_metadata(finalizers=(*new.metadata.finalizers, FINALIZER))
 
 
-def _enforce(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
+def _deny_or_warn(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
     """Raise Denied for the object `changed` if any refusal is final, that is, lacks the flag `waits`, which
     says that a later change of other objects can resolve it. Otherwise append the first 20 refusals to
     `warnings`, with a note if there are more.
     """
     one, other = tee(refusals)
-    found = first_of(refusal for refusal in one if not refusal.waits)
+    found = truncate_refusals(refusal for refusal in one if not refusal.waits)
     if found:
         raise Denied(changed, found)
     if warnings is not None:
-        warnings += first_of(other)
+        warnings += truncate_refusals(other)
 
 
 def check(manifests: Sequence[Manifest], installation: Installation, objects: Objects) -> list[Problem]:
@@ -179,7 +183,9 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
             found.append(manifest.problem(cause, "rename or remove one of the two"))
             continue
         first[new.key] = manifest.where
-        for missing, refusal in _review(objects, new, objects.at(new.key), installation, reads_all=True):
+        for missing, refusal in _check_change(
+            objects, new, objects.at(new.key), installation, reads_all=True
+        ):
             if missing not in reported:
                 found.append(manifest.problem(refusal.cause, refusal.hint))
             if missing is not None:
@@ -207,7 +213,7 @@ def _with_inherited_vpc(objects: Objects, written: Resource, installation: Insta
     return mutated
 
 
-def _review(
+def _check_change(
     objects: Objects,
     new: Resource,
     old: Resource | None,
@@ -221,49 +227,53 @@ def _review(
     the author can read all `objects`. Otherwise the reasons against a namespaced object name no object of
     another tenant.
     """
-    too_large = next(size_limits.growth(objects, new, old), None)
+    too_large = next(size_limits.check_growth(objects, new, old), None)
     if too_large is None:
-        too_large = next(size_limits.quotas(objects, new, old), None)
+        too_large = next(size_limits.check_quotas(objects, new, old), None)
     if too_large:
         yield None, too_large
         return
     if isinstance(new, NetworkPolicy):  # not in RULES: an API server checks it without our webhooks
-        yield from ((None, refusal) for refusal in network_policy(new))
+        yield from ((None, refusal) for refusal in validate_network_policy(new))
     if isinstance(new, ClusterNetworkPolicy):
-        yield from ((None, refusal) for refusal in cluster_network_policy(new))
+        yield from ((None, refusal) for refusal in validate_cluster_network_policy(new))
     rule = RULES.get(new.kind)
     if rule is None and not new.registration.user_role:
         return
-    yield from ((None, refusal) for refusal in unknown(new, old))
-    if old is not None and _is_same(new, old):
+    yield from ((None, refusal) for refusal in check_unknown_keys(new, old))
+    if old is not None and _needs_no_validation(new, old):
         return
 
     def own(kind: str) -> Iterator[Key]:
-        return tenancy.own_networks(objects, tenancy.namespace_of(objects, new), kind, installation.tenancy)
+        return tenancy.usable_networks(
+            objects, tenancy.namespace_of(objects, new), kind, installation.tenancy
+        )
 
-    yield from unusable(objects, new, old, own if new.namespaced and not reads_all else None)
+    yield from check_references(objects, new, old, own if new.namespaced and not reads_all else None)
     if old is not None and isinstance(new, CustomResource):
-        yield from ((None, refusal) for refusal in changed(new, old))
+        yield from ((None, refusal) for refusal in check_immutable_fields(new, old))
     if rule is not None:
         yield from ((None, refusal) for refusal in rule(objects, new, old, installation))
 
 
-def _is_same(new: Resource, old: Resource) -> bool:
+def _needs_no_validation(new: Resource, old: Resource) -> bool:
     """Return whether an update needs no validation, because it keeps the spec, the annotations and a
     Namespace's labels. The annotations that controllers record for a restore are not compared.
     """
     if isinstance(new, Namespace) and new.metadata.labels != old.metadata.labels:
         return False
     has_same_spec = getattr(new, "spec", None) == getattr(old, "spec", None)
-    return has_same_spec and recorded_addresses.others(new) == recorded_addresses.others(old)
+    return has_same_spec and recorded_addresses.annotations_without_records(
+        new
+    ) == recorded_addresses.annotations_without_records(old)
 
 
-def _deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
+def _check_deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
     """Yield a refusal if `old` is Vpc or Subnet `default`, or if other objects use it.
 
-    If a deployment tool may be deleting all those users too (`_may_follow`), the refusal has `waits` set: the
-    deletion is admitted, and the finalizer delays it. Users that are being deleted do not count, and an
-    object that is deleted with its owner is not checked.
+    If a deployment tool may be deleting all those users too (`_may_be_deleted_together`), the refusal has
+    `waits` set: the deletion is admitted, and the finalizer delays it. Users that are being deleted do not
+    count, and an object that is deleted with its owner is not checked.
     """
     if old.key in (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET)):
         yield Refusal("it is the cluster network and cannot be deleted")
@@ -273,18 +283,18 @@ def _deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
         return
     # Each entry holds the root owner of an object that uses `old`, and that object itself.
     found: dict[Key, tuple[Resource, Resource]] = {}
-    for _, each in users(objects, old):
+    for _, each in blocking_users(objects, old):
         user = live_root_owner(objects, each)
         if user is not None:
             found[user.key] = (user, each)
     if not found:
         return
-    others = [key for key, (user, _) in found.items() if not _may_follow(user, old)]
+    others = [key for key, (user, _) in found.items() if not _may_be_deleted_together(user, old)]
     keys = others or list(found)
-    first = keys[:_LISTED]
+    first = keys[:_MAX_LISTED_USERS]
     names = ", ".join(map(str, first))
-    if len(keys) > _LISTED:
-        names += f" and {len(keys) - _LISTED} more"
+    if len(keys) > _MAX_LISTED_USERS:
+        names += f" and {len(keys) - _MAX_LISTED_USERS} more"
     if others:
         because = (owner.key, *(each.key for key in first for each in found[key]))
         yield Refusal(f"used by {names}", "delete what uses it first", because)
@@ -292,7 +302,7 @@ def _deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
         yield Refusal(f"it stays until nothing uses it: {names}", waits=True)
 
 
-def _may_follow(user: Resource, used: Resource) -> bool:
+def _may_be_deleted_together(user: Resource, used: Resource) -> bool:
     """Return whether Argo CD, Flux or Helm may be deleting both objects, in an order of its own and without
     retries.
 

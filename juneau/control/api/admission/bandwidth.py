@@ -6,8 +6,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
-from juneau.control.api.conversion.bandwidth_limits import HINT, invalid_limits, summary, written_limits
-from juneau.control.api.graph.node_proofs import earlier_daemons
+from juneau.control.api.conversion.bandwidth_limits import (
+    HINT,
+    describe_limits,
+    invalid_limit_messages,
+    written_limits,
+)
+from juneau.control.api.graph.node_proofs import nodes_with_earlier_daemon
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import GROUP, Pod, Resource, Vpc
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
@@ -18,7 +23,7 @@ juneau's usual prefix, under which that release refuses unknown names.
 """
 
 
-def refusals(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
+def check_limits(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
     limits = written_limits(new)
     if not limits or (old is not None and limits == written_limits(old)):
         return
@@ -29,24 +34,24 @@ def refusals(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
         yield Refusal(
             "spec.bandwidth: juneau does not see the traffic of the cluster network", "leave it out"
         )
-    for cause in invalid_limits(new):
+    for cause in invalid_limit_messages(new):
         yield Refusal(cause, HINT)
 
 
-def with_record(new: Vpc, old: Resource | None) -> Vpc:
+def with_limits_recorded(new: Vpc, old: Resource | None) -> Vpc:
     """Return the Vpc with its limits in RECORD, if they change or the update would remove RECORD.
 
     Other updates stay as they are, because juneau's controller may not write this annotation.
     """
-    limits = summary(new)
-    before = summary(old) if isinstance(old, Vpc) else ""
+    limits = describe_limits(new)
+    before = describe_limits(old) if isinstance(old, Vpc) else ""
     had_record = old is not None and RECORD in old.metadata.annotations
     if limits == before and not (limits and had_record and RECORD not in new.metadata.annotations):
         return new
     return new.with_metadata(annotations=new.metadata.annotations | {RECORD: limits})
 
 
-def not_enforced(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
+def warn_if_not_enforced(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
     """Yield a warning if a rollback has removed the Vpc's limits, or some nodes do not know the field."""
     if not written_limits(vpc):
         recorded = vpc.metadata.annotations.get(RECORD)
@@ -57,7 +62,7 @@ def not_enforced(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
             )
         return
 
-    nodes = earlier_daemons(objects)
+    nodes = nodes_with_earlier_daemon(objects)
     if nodes:
         others = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
         cause = f"spec.bandwidth has no effect on node {nodes[0]}{others}, where juneau is older than 0.7.0"

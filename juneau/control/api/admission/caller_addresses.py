@@ -26,30 +26,32 @@ from juneau.model.addressing import SERVICES_LABEL
 from juneau.model.caller_addresses import FIELD, LOOKUP, NODES
 from juneau.model.cluster import DEFAULT_VPC
 
-_KEY: Final = ANNOTATION + caller_addresses.ANNOTATION
-_MATCHED_PODS: Final = 256
+_ANNOTATION_KEY: Final = ANNOTATION + caller_addresses.ANNOTATION
+_MAX_EXAMINED_PODS: Final = 256
 """The most Pods of a namespace that are examined for the warning about a Service's backends in another Vpc.
 """
 
 
-def of_vpc(vpc: Vpc) -> Iterator[Refusal]:
+def check_vpc(vpc: Vpc) -> Iterator[Refusal]:
     if vpc.name == DEFAULT_VPC and vpc.spec.caller_addresses:
         cause = f"{FIELD}: any host of the cluster network could forge a caller address"
         yield Refusal(cause, "run the backends in a Vpc of their own")
 
 
-def of_service(new: Service, old: Service | None) -> Iterator[Refusal]:
+def check_service(new: Service, old: Service | None) -> Iterator[Refusal]:
     if (new.namespace, new.name) == (SERVICES_LABEL, LOOKUP):
         cause = f"through their search domains, Pods would take it for the built-in service {LOOKUP}"
         yield Refusal(cause, "choose another name")
-    value = new.metadata.annotations.get(_KEY)
-    is_changed = old is None or old.metadata.annotations.get(_KEY) != value
+    value = new.metadata.annotations.get(_ANNOTATION_KEY)
+    is_changed = old is None or old.metadata.annotations.get(_ANNOTATION_KEY) != value
     if is_changed and value not in (None, "true", "false"):
-        yield Refusal(f"annotation {_KEY}: {value!r:.40} is not allowed", 'write "true" or "false"')
+        yield Refusal(
+            f"annotation {_ANNOTATION_KEY}: {value!r:.40} is not allowed", 'write "true" or "false"'
+        )
 
 
 def vpc_warnings(objects: Objects, new: Vpc, old: Resource | None) -> Iterator[Refusal]:
-    yield from _large_snat_subnet(objects, new)
+    yield from _warn_of_large_snat_subnet(objects, new)
     if isinstance(old, Vpc) and old.spec.caller_addresses and not new.spec.caller_addresses:
         users = [each for each in objects.referring(Service, new) if each.caller_addresses]
         if users:
@@ -58,7 +60,7 @@ def vpc_warnings(objects: Objects, new: Vpc, old: Resource | None) -> Iterator[R
             yield Refusal(cause, "their connections from other Vpcs end")
 
 
-def _large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
+def _warn_of_large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
     """Warn if a Vpc with `spec.callerAddresses` has more than 2,048 addresses in its `natSourceSubnet`, where
     each node gets a SNAT address. A caller range has an address only for the nodes whose SNAT address is
     among the first 2,048 of that Subnet.
@@ -72,7 +74,7 @@ def _large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
         yield Refusal(cause, "name a natSourceSubnet without Pods", (subnet.key,))
 
 
-def without_effect(objects: Objects, service: Service) -> tuple[str, Refusal] | None:
+def why_without_effect(objects: Objects, service: Service) -> tuple[str, Refusal] | None:
     """Return why a Service that asks for caller addresses gets none. Return None if nothing prevents it, if
     it does not ask for them, or if its Vpc is missing or not yet known.
 
@@ -81,7 +83,7 @@ def without_effect(objects: Objects, service: Service) -> tuple[str, Refusal] | 
     vpc = objects.get(Vpc, service.vpc)
     if not service.caller_addresses or service.awaited_subnet or vpc is None:
         return None
-    no_effect = f"annotation {_KEY} has no effect"
+    no_effect = f"annotation {_ANNOTATION_KEY} has no effect"
     if vpc.name == DEFAULT_VPC:
         cause = f"{no_effect} in the cluster network, which does not check source addresses"
         return "NotInVpc", Refusal(cause, f"move the Service and its Pods into a Vpc with {FIELD}")
@@ -93,34 +95,36 @@ def without_effect(objects: Objects, service: Service) -> tuple[str, Refusal] | 
     return None
 
 
-def warnings(objects: Objects, service: Service) -> Iterator[Refusal]:
-    problem = without_effect(objects, service)
+def service_warnings(objects: Objects, service: Service) -> Iterator[Refusal]:
+    problem = why_without_effect(objects, service)
     if problem is not None:
         yield problem[1]
     elif service.caller_addresses and not service.awaited_subnet:
-        yield from _backends_outside(objects, service)
+        yield from _warn_of_backends_outside_vpc(objects, service)
 
 
-def _backends_outside(objects: Objects, service: Service) -> Iterator[Refusal]:
+def _warn_of_backends_outside_vpc(objects: Objects, service: Service) -> Iterator[Refusal]:
     """Warn if the Service selects a Pod outside its Vpc. If its selector matches no Pod yet, warn if its
     namespace puts new Pods outside that Vpc.
     """
     selected = [
         each
-        for each in objects.inside(NetworkInterface, service.namespace)[:_MATCHED_PODS]
+        for each in objects.inside(NetworkInterface, service.namespace)[:_MAX_EXAMINED_PODS]
         if _selects(service, each.status.pod_labels or {})
     ]
     for interface in selected:
-        if _vpc_of(objects, interface.spec.subnet) != service.vpc:
-            yield outside(service, f"Pod {interface.spec.pod_ref.name} is")
+        if _vpc_of_subnet(objects, interface.spec.subnet) != service.vpc:
+            yield outside_vpc_warning(service, f"Pod {interface.spec.pod_ref.name} is")
             return
     namespace = objects.get(Namespace, service.namespace)
-    is_elsewhere = namespace is not None and _vpc_of(objects, namespace.subnet) != service.vpc
+    is_elsewhere = namespace is not None and _vpc_of_subnet(objects, namespace.subnet) != service.vpc
     if is_elsewhere and service.spec.selector and not selected:
-        yield outside(service, f"Pods of this namespace without the annotation {ANNOTATION}subnet are")
+        yield outside_vpc_warning(
+            service, f"Pods of this namespace without the annotation {ANNOTATION}subnet are"
+        )
 
 
-def of_backend(objects: Objects, pod: Pod, subject: str) -> Iterator[Refusal]:
+def backend_warnings(objects: Objects, pod: Pod, subject: str) -> Iterator[Refusal]:
     """Warn if a Pod is outside the Vpc of a Service with caller addresses that selects it. Services of the
     cluster network are skipped.
 
@@ -130,19 +134,19 @@ def of_backend(objects: Objects, pod: Pod, subject: str) -> Iterator[Refusal]:
     subnet = pod.metadata.annotation("subnet")
     if not subnet and namespace is not None:
         subnet = namespace.subnet
-    vpc = DEFAULT_VPC if pod.spec.host_network else _vpc_of(objects, subnet)
-    for service in services_of(objects, pod):
+    vpc = DEFAULT_VPC if pod.spec.host_network else _vpc_of_subnet(objects, subnet)
+    for service in services_selecting(objects, pod):
         if service.vpc not in (vpc, DEFAULT_VPC) and not service.awaited_subnet:
-            yield outside(service, subject)
+            yield outside_vpc_warning(service, subject)
 
 
-def services_of(objects: Objects, pod: Pod) -> list[Service]:
+def services_selecting(objects: Objects, pod: Pod) -> list[Service]:
     """Return the Services that select a Pod and ask for caller addresses."""
     services = objects.inside(Service, pod.namespace)
     return [each for each in services if each.caller_addresses and each.selects(pod)]
 
 
-def outside(service: Service, subject: str) -> Refusal:
+def outside_vpc_warning(service: Service, subject: str) -> Refusal:
     cause = f"{subject} outside Vpc {service.vpc}, where {service} cannot send its callers"
     return Refusal(cause, "backends must be in a Subnet of that Vpc, without hostNetwork")
 
@@ -151,6 +155,6 @@ def _selects(service: Service, labels: Mapping[str, str]) -> bool:
     return bool(service.spec.selector) and service.spec.selector.items() <= labels.items()
 
 
-def _vpc_of(objects: Objects, subnet: str) -> str:
+def _vpc_of_subnet(objects: Objects, subnet: str) -> str:
     found = objects.get(Subnet, subnet)
     return found.spec.vpc if found else DEFAULT_VPC

@@ -23,12 +23,12 @@ _NOT_UNICAST: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "224.0
 """The ranges in which no host can have an address (RFC 1122 section 3.2.1.3)."""
 
 
-def unicast(what: str, cidr: IPv4Network) -> Iterator[Refusal]:
+def check_unicast(what: str, cidr: IPv4Network) -> Iterator[Refusal]:
     if any(map(cidr.overlaps, _NOT_UNICAST)):
         yield Refusal(f"{what} {cidr}: no unicast addresses", "choose a range in 10.0.0.0/8")
 
 
-def with_others(
+def check_new_cidr(
     objects: Objects, what: str, new: OwnedCidr, counts: Callable[[OwnedCidr], bool] | None = None
 ) -> Iterator[Refusal]:
     """Refuse the new CIDR of a Subnet or endpoint pool if it overlaps a Subnet or pool of its own Vpc or of a
@@ -37,17 +37,20 @@ def with_others(
     `what` names the field in the message. If `counts` is given, only the existing CIDRs for which it returns
     True are considered.
     """
-    found = next(filter(counts, _conflicts(objects, new, vpc_connectivity.places(objects, new.vpc))), None)
+    found = next(
+        filter(counts, _conflicting_cidrs(objects, new, vpc_connectivity.connected_places(objects, new.vpc))),
+        None,
+    )
     if found is not None and found.vpc == new.vpc:
         cause = f"{what} {new.cidr} overlaps {found} of the same Vpc"
         yield Refusal(cause, "choose another range", (found.owner,))
     elif found is not None:
         where = f"of Vpc {found.vpc}, which is connected to Vpc {new.vpc}"
-        because = (found.owner, *vpc_connectivity.links(objects, new.vpc))
+        because = (found.owner, *vpc_connectivity.connection_keys(objects, new.vpc))
         yield Refusal(f"{what} {new.cidr} overlaps {found} {where}", "choose another range", because)
 
 
-def between(
+def check_connection(
     objects: Objects, vpc: str, places: Iterable[Key], installation: Installation
 ) -> Iterator[Refusal]:
     """Refuse to connect `vpc` to the Vpcs at `places` if a Subnet of one side overlaps a Subnet or endpoint
@@ -55,30 +58,34 @@ def between(
     """
     places = tuple(places)
     for own in objects.ranges.at(Key("Vpc", vpc)):
-        for found in _conflicts(objects, own, places):
+        for found in _conflicting_cidrs(objects, own, places):
             if found.vpc != vpc:
                 cause = f"{own} of Vpc {vpc} overlaps {found} of Vpc {found.vpc}"
-                because = (own.owner, found.owner, *vpc_connectivity.links(objects, found.vpc))
+                because = (own.owner, found.owner, *vpc_connectivity.connection_keys(objects, found.vpc))
                 yield Refusal(cause, "Vpcs with the same addresses cannot be connected", because)
                 return
-    yield from _hidden_services(objects, vpc, places, installation)
+    yield from _check_shadowed_services(objects, vpc, places, installation)
 
 
-def with_services(objects: Objects, new: OwnedCidr, installation: Installation) -> Iterator[Refusal]:
+def check_service_cidr_overlap(
+    objects: Objects, new: OwnedCidr, installation: Installation
+) -> Iterator[Refusal]:
     """Refuse a new Subnet that overlaps a Service CIDR if its Vpc or a connected one calls Services."""
     services = installation.service_cidr_at(new.cidr)
     if services is None:
         return
-    for place in vpc_connectivity.places(objects, new.vpc):
+    for place in vpc_connectivity.connected_places(objects, new.vpc):
         for vpc in vpc_connectivity.vpcs_at(objects, place):
-            if _calls_services(objects, vpc):
+            if _has_service_routing(objects, vpc):
                 cause = f"spec.cidr {new.cidr} overlaps the Service CIDR {services}"
                 hint = f"Pods of Vpc {vpc} call Services there; take a range such as 10.80.0.0/24"
-                yield Refusal(cause, hint, (Key("Vpc", vpc), *vpc_connectivity.links(objects, new.vpc)))
+                yield Refusal(
+                    cause, hint, (Key("Vpc", vpc), *vpc_connectivity.connection_keys(objects, new.vpc))
+                )
                 return
 
 
-def subnet_in_services(
+def find_subnet_in_service_cidr(
     objects: Objects, places: Iterable[Key], installation: Installation, *, but: str = ""
 ) -> OwnedCidr | None:
     """Return a Subnet at `places` that overlaps a Service CIDR, or None. Subnets of the Vpc `but` are
@@ -91,14 +98,14 @@ def subnet_in_services(
     return None
 
 
-def _conflicts(objects: Objects, new: OwnedCidr, places: Iterable[Key]) -> Iterator[OwnedCidr]:
+def _conflicting_cidrs(objects: Objects, new: OwnedCidr, places: Iterable[Key]) -> Iterator[OwnedCidr]:
     for place in places:
         for found in objects.ranges.overlapping(place, new.cidr):
             if found.owner != new.owner and not (found.is_pool and new.is_pool):
                 yield found
 
 
-def _hidden_services(
+def _check_shadowed_services(
     objects: Objects, vpc: str, places: tuple[Key, ...], installation: Installation
 ) -> Iterator[Refusal]:
     """Refuse to connect `vpc` to the Vpcs at `places` if one side has a Subnet that overlaps a Service CIDR,
@@ -106,27 +113,27 @@ def _hidden_services(
     """
     hint = "Vpcs whose Subnets overlap the Service CIDR cannot be connected to Vpcs that call Services"
     found = None
-    if _calls_services(objects, vpc):
-        found = subnet_in_services(objects, places, installation, but=vpc)
+    if _has_service_routing(objects, vpc):
+        found = find_subnet_in_service_cidr(objects, places, installation, but=vpc)
     if found is not None:
         cause = f"{found} of Vpc {found.vpc} would hide Services from Pods of Vpc {vpc}"
         yield Refusal(
-            cause, hint, (found.owner, Key("Vpc", vpc), *vpc_connectivity.links(objects, found.vpc))
+            cause, hint, (found.owner, Key("Vpc", vpc), *vpc_connectivity.connection_keys(objects, found.vpc))
         )
         return
-    own = subnet_in_services(objects, [Key("Vpc", vpc)], installation)
+    own = find_subnet_in_service_cidr(objects, [Key("Vpc", vpc)], installation)
     if own is not None:
         others = (
             other for place in places for other in vpc_connectivity.vpcs_at(objects, place) if other != vpc
         )
-        other = next((other for other in others if _calls_services(objects, other)), None)
+        other = next((other for other in others if _has_service_routing(objects, other)), None)
         if other:
             cause = f"{own} of Vpc {vpc} would hide Services from Pods of Vpc {other}"
             yield Refusal(
-                cause, hint, (own.owner, Key("Vpc", other), *vpc_connectivity.links(objects, other))
+                cause, hint, (own.owner, Key("Vpc", other), *vpc_connectivity.connection_keys(objects, other))
             )
 
 
-def _calls_services(objects: Objects, vpc: str) -> bool:
+def _has_service_routing(objects: Objects, vpc: str) -> bool:
     found = objects.get(Vpc, vpc)
     return found is not None and policy.has_service_routing(found.spec)

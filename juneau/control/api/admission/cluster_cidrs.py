@@ -23,10 +23,10 @@ from juneau.model.cluster import DEFAULT_VPC
 _CONSEQUENCE: Final = (
     "so a client in the cluster network that connects to such an address may reach the wrong host"
 )
-_ANOTHER: Final = "choose another range"
+_CHOOSE_ANOTHER: Final = "choose another range"
 
 
-def with_hosts(
+def check_pod_and_node_overlap(
     objects: Objects, what: str, cidr: IPv4Network, installation: Installation
 ) -> Iterator[Refusal]:
     """Yield a Refusal if `cidr` overlaps a Pod CIDR of the cluster network, and one if it contains a node's
@@ -36,17 +36,19 @@ def with_hosts(
     """
     pods = next(filter(cidr.overlaps, installation.pod_cidrs), None)
     if pods:
-        yield Refusal(f"{what} {cidr} overlaps the cluster's Pod range {pods}, {_CONSEQUENCE}", _ANOTHER)
+        yield Refusal(
+            f"{what} {cidr} overlaps the cluster's Pod range {pods}, {_CONSEQUENCE}", _CHOOSE_ANOTHER
+        )
     for node in objects.all(Node):
         for each in node.status.addresses:
             with suppress(ValueError):  # a name, or IPv6
                 if IPv4Address(each.address) in cidr:
                     cause = f"{what} {cidr} has the address {each.address} of {node}, {_CONSEQUENCE}"
-                    yield Refusal(cause, _ANOTHER, (node.key,))
+                    yield Refusal(cause, _CHOOSE_ANOTHER, (node.key,))
                     return
 
 
-def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
+def check_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
     """With strict tenancy, refuse a new Subnet that overlaps a Pod or Service CIDR, a node's address, a
     link-local or metadata range, or the endpoint pool of Vpc `default`.
 
@@ -57,24 +59,29 @@ def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iter
     cidr = new.spec.cidr
     if not tenancy.strict or tenancy.allow_subnet_overlap or new.spec.vpc == DEFAULT_VPC:
         return
-    found = chain(with_hosts(objects, "spec.cidr", cidr, installation), _others(objects, cidr, installation))
+    found = chain(
+        check_pod_and_node_overlap(objects, "spec.cidr", cidr, installation),
+        _check_reserved_and_pool_overlap(objects, cidr, installation),
+    )
     for refusal in islice(found, 1):
-        yield refusal._replace(hint=f"{_ANOTHER}, or have the operator set tenancy.allowSubnetOverlap")
+        yield refusal._replace(hint=f"{_CHOOSE_ANOTHER}, or have the operator set tenancy.allowSubnetOverlap")
 
 
-def with_reserved(what: str, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
-    """Like `with_hosts`, for the Service CIDRs and for link-local and metadata ranges."""
+def check_reserved_overlap(what: str, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
+    """Like `check_pod_and_node_overlap`, for the Service CIDRs and for link-local and metadata ranges."""
     services = installation.service_cidr_at(cidr)
     if services:
-        yield Refusal(f"{what} {cidr} overlaps the Service CIDR {services}, {_CONSEQUENCE}", _ANOTHER)
+        yield Refusal(f"{what} {cidr} overlaps the Service CIDR {services}, {_CONSEQUENCE}", _CHOOSE_ANOTHER)
     special = next(filter(cidr.overlaps, METADATA), None)
     if special:
         cause = f"{what} {cidr} overlaps the link-local or metadata range {special}, {_CONSEQUENCE}"
-        yield Refusal(cause, _ANOTHER)
+        yield Refusal(cause, _CHOOSE_ANOTHER)
 
 
-def _others(objects: Objects, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
-    yield from with_reserved("spec.cidr", cidr, installation)
+def _check_reserved_and_pool_overlap(
+    objects: Objects, cidr: IPv4Network, installation: Installation
+) -> Iterator[Refusal]:
+    yield from check_reserved_overlap("spec.cidr", cidr, installation)
     for found in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
         if found.is_pool:
             pool = f"the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}"

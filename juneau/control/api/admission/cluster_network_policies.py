@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sized
 from ipaddress import ip_network
 from typing import Final
 
-from juneau.control.api.admission.network_policy_limits import selector_errors
+from juneau.control.api.admission.network_policy_limits import check_selector
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.resources.cluster_network_policy import (
     ClusterEgressPeer,
@@ -21,59 +21,59 @@ from juneau.control.api.resources.cluster_network_policy import (
 from juneau.control.api.resources.meta import StrictModel
 from juneau.model.netpol.cluster_policy import Action, Tier
 
-_ITEMS: Final = 25
+_MAX_ITEMS: Final = 25
 _LABEL: Final = "[a-zA-Z0-9]([-a-zA-Z0-9_]{0,61}[a-zA-Z0-9])?"
 _DOMAIN_NAME: Final = re.compile(rf"(\*\.)?{_LABEL}(\.{_LABEL})+\.?")
 
 
-def cluster_network_policy(new: ClusterNetworkPolicy) -> Iterator[Refusal]:
+def validate_cluster_network_policy(new: ClusterNetworkPolicy) -> Iterator[Refusal]:
     spec = new.spec
     if spec.tier not in tuple(Tier):
         yield Refusal(f"spec.tier: {spec.tier!r} is unknown", "write Admin or Baseline")
     if not 0 <= spec.priority <= 1000:
         yield Refusal(f"spec.priority: {spec.priority} is not between 0 and 1000")
-    yield from _peer("spec.subject", spec.subject)
+    yield from _check_peer("spec.subject", spec.subject)
     for direction, peers in (("ingress", "from"), ("egress", "to")):
         rules = getattr(spec, direction)
-        yield from _length(f"spec.{direction}", rules or None)
+        yield from _check_length(f"spec.{direction}", rules or None)
         for number, rule in enumerate(rules):
-            yield from _rule(f"spec.{direction}.{number}", peers, rule)
+            yield from _check_rule(f"spec.{direction}.{number}", peers, rule)
 
 
-def _rule(field: str, peers: str, rule: ClusterIngressRule | ClusterEgressRule) -> Iterator[Refusal]:
+def _check_rule(field: str, peers: str, rule: ClusterIngressRule | ClusterEgressRule) -> Iterator[Refusal]:
     if rule.action not in tuple(Action):
         yield Refusal(f"{field}.action: {rule.action!r} is unknown", "write Accept, Deny or Pass")
     if len(rule.name) > 100:
         yield Refusal(f"{field}.name: has more than 100 characters")
-    yield from _length(f"{field}.{peers}", rule.peers)
-    yield from _length(f"{field}.protocols", rule.protocols)
+    yield from _check_length(f"{field}.{peers}", rule.peers)
+    yield from _check_length(f"{field}.protocols", rule.protocols)
     for index, peer in enumerate(rule.peers):
-        yield from _peer(f"{field}.{peers}.{index}", peer)
+        yield from _check_peer(f"{field}.{peers}.{index}", peer)
     for index, protocol in enumerate(rule.protocols or ()):
-        yield from _protocol(f"{field}.protocols.{index}", protocol)
+        yield from _check_protocol(f"{field}.protocols.{index}", protocol)
     has_names = any(each.destination_named_port for each in rule.protocols or ())
     if has_names and not all(each.namespaces or each.pods for each in rule.peers):
         yield Refusal(f"{field}: only Pods have a destinationNamedPort", "make two rules of it")
 
 
-def _peer(field: str, peer: ClusterPods) -> Iterator[Refusal]:
-    yield from _exactly_one(field, peer)
+def _check_peer(field: str, peer: ClusterPods) -> Iterator[Refusal]:
+    yield from _check_exactly_one_field(field, peer)
     if peer.namespaces:
-        yield from selector_errors(f"{field}.namespaces", peer.namespaces)
+        yield from check_selector(f"{field}.namespaces", peer.namespaces)
     if peer.pods and peer.pods.pod_selector:
-        yield from selector_errors(f"{field}.pods.namespaceSelector", peer.pods.namespace_selector)
-        yield from selector_errors(f"{field}.pods.podSelector", peer.pods.pod_selector)
+        yield from check_selector(f"{field}.pods.namespaceSelector", peer.pods.namespace_selector)
+        yield from check_selector(f"{field}.pods.podSelector", peer.pods.pod_selector)
     elif peer.pods:
         yield Refusal(f"{field}.pods: needs a podSelector", "{} selects all Pods")
     if isinstance(peer, ClusterEgressPeer):
-        yield from _outside(field, peer)
+        yield from _check_non_pod_peer(field, peer)
 
 
-def _outside(field: str, peer: ClusterEgressPeer) -> Iterator[Refusal]:
+def _check_non_pod_peer(field: str, peer: ClusterEgressPeer) -> Iterator[Refusal]:
     if peer.nodes:
-        yield from selector_errors(f"{field}.nodes", peer.nodes)
-    yield from _length(f"{field}.networks", peer.networks)
-    yield from _length(f"{field}.domainNames", peer.domain_names)
+        yield from check_selector(f"{field}.nodes", peer.nodes)
+    yield from _check_length(f"{field}.networks", peer.networks)
+    yield from _check_length(f"{field}.domainNames", peer.domain_names)
     for text in peer.networks or ():
         if not _is_cidr(text):
             yield Refusal(
@@ -93,28 +93,30 @@ def _is_cidr(text: str) -> bool:
         return False
 
 
-def _protocol(field: str, protocol: ClusterProtocol) -> Iterator[Refusal]:
-    yield from _exactly_one(field, protocol)
+def _check_protocol(field: str, protocol: ClusterProtocol) -> Iterator[Refusal]:
+    yield from _check_exactly_one_field(field, protocol)
     for name in ("tcp", "udp", "sctp"):
         transport = getattr(protocol, name)
         if transport:
-            yield from _port(f"{field}.{name}.destinationPort", transport.destination_port or ClusterPort())
+            yield from _check_port(
+                f"{field}.{name}.destinationPort", transport.destination_port or ClusterPort()
+            )
 
 
-def _port(field: str, port: ClusterPort) -> Iterator[Refusal]:
-    yield from _exactly_one(field, port)
+def _check_port(field: str, port: ClusterPort) -> Iterator[Refusal]:
+    yield from _check_exactly_one_field(field, port)
     if port.number is not None and not 1 <= port.number <= 65535:
         yield Refusal(f"{field}.number: {port.number} is not between 1 and 65535")
     if port.range and not 1 <= port.range.start < port.range.end <= 65535:
         yield Refusal(f"{field}.range: needs 1 <= start < end <= 65535")
 
 
-def _exactly_one(field: str, given: StrictModel) -> Iterator[Refusal]:
+def _check_exactly_one_field(field: str, given: StrictModel) -> Iterator[Refusal]:
     if sum(value is not None for _, value in given) != 1:
         names = ", ".join(str(each.alias) for each in type(given).model_fields.values())
         yield Refusal(f"{field}: needs exactly one of {names}")
 
 
-def _length(field: str, items: Sized | None) -> Iterator[Refusal]:
-    if items is not None and not 1 <= len(items) <= _ITEMS:
-        yield Refusal(f"{field}: has {len(items)} items", f"give it 1 to {_ITEMS}")
+def _check_length(field: str, items: Sized | None) -> Iterator[Refusal]:
+    if items is not None and not 1 <= len(items) <= _MAX_ITEMS:
+        yield Refusal(f"{field}: has {len(items)} items", f"give it 1 to {_MAX_ITEMS}")

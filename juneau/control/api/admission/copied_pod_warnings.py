@@ -24,26 +24,28 @@ from juneau.model.cluster import DEFAULT_VPC
 
 _HINT: Final = "to copy a running Pod, use its original manifest, or kubectl debug --keep-annotations"
 _ADDRESS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{1,3}){3}")
-_VALUES: Final = 16
+_MAX_VALUES: Final = 16
 """The most distinct values of one virtual service's environment variables that are checked in one Pod."""
-_ADDRESSES: Final = 4
+_MAX_ADDRESSES: Final = 4
 """The most IPv4 addresses in one nameserver entry or environment variable whose Subnets are looked up."""
-_SAME_CIDR: Final = 4
+_MAX_SUBNETS_PER_CIDR: Final = 4
 """The most Subnets with one CIDR that are tried as the origin of a copied address. Most virtual services have
 the same address in all of them.
 """
 
 
-def traces(objects: Objects, given: Pod, made: Pod, installation: Installation) -> Iterator[Refusal]:
+def warn_of_copied_settings(
+    objects: Objects, given: Pod, made: Pod, installation: Installation
+) -> Iterator[Refusal]:
     """Yield a warning for each setting that was copied from another Pod and cannot work in this one.
 
     `given` is the Pod before mutation, and `made` is the Pod after it.
     """
     subnet = pod_subnet_and_dns.subnet_of(objects, made)
     causes = [
-        *_dns(objects, given, subnet, installation),
-        *_variables(objects, given, subnet, installation),
-        *_probes(objects, given),
+        *_copied_dns_messages(objects, given, subnet, installation),
+        *_copied_variable_messages(objects, given, subnet, installation),
+        *_copied_probe_messages(objects, given),
     ]
     if subnet is None and pod_config_files.writer_of(given.spec):
         causes.append(
@@ -52,7 +54,7 @@ def traces(objects: Objects, given: Pod, made: Pod, installation: Installation) 
     return (Refusal(cause, _HINT) for cause in causes)
 
 
-def _subnets(objects: Objects, own: Subnet | None, text: str) -> Iterator[Subnet]:
+def _possible_origin_subnets(objects: Objects, own: Subnet | None, text: str) -> Iterator[Subnet]:
     """Yield the Subnets for which `text`, a nameserver or the value of a variable, may have been generated.
 
     The first is `own`, the Pod's Subnet, unless it is None. Then come the Subnets of Vpcs other than
@@ -61,19 +63,23 @@ def _subnets(objects: Objects, own: Subnet | None, text: str) -> Iterator[Subnet
     """
     if own is not None:
         yield own
-    for address in islice(_ADDRESS.finditer(text), _ADDRESSES):
+    for address in islice(_ADDRESS.finditer(text), _MAX_ADDRESSES):
         with suppress(ValueError):
             for same in objects.subnets_with(IPv4Address(address[0])):
-                yield from (each for each in islice(same, _SAME_CIDR) if each.spec.vpc != DEFAULT_VPC)
+                yield from (
+                    each for each in islice(same, _MAX_SUBNETS_PER_CIDR) if each.spec.vpc != DEFAULT_VPC
+                )
 
 
-def _dns(objects: Objects, pod: Pod, own: Subnet | None, installation: Installation) -> Iterator[str]:
+def _copied_dns_messages(
+    objects: Objects, pod: Pod, own: Subnet | None, installation: Installation
+) -> Iterator[str]:
     config = pod.spec.dns_config
     domain = installation.domain
     if pod.spec.dns_policy != "None" or not config.nameservers:
         return
     server = config.nameservers[0]
-    subnets = _subnets(objects, own, server)
+    subnets = _possible_origin_subnets(objects, own, server)
     source = next((each for each in subnets if pod_subnet_and_dns.dns_server(each) == server), None)
     if source is None:
         return
@@ -84,13 +90,15 @@ def _dns(objects: Objects, pod: Pod, own: Subnet | None, installation: Installat
         yield f"dnsConfig.searches: short names resolve in namespace {namespace}, not to {pod.namespace}"
 
 
-def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Installation) -> Iterator[str]:
+def _copied_variable_messages(
+    objects: Objects, pod: Pod, own: Subnet | None, installation: Installation
+) -> Iterator[str]:
     env = [each for container in (*pod.spec.init_containers, *pod.spec.containers) for each in container.env]
     running = cache(lambda: pod_subnet_and_dns.services_of(objects, own, installation) if own else [])
     for service in installation.services:
         named = {(e.name, e.value) for e in env if "{" in service.pod_env.get(e.name, "")}
-        for _, text in sorted(named)[:_VALUES]:
-            for subnet in _subnets(objects, own, text):
+        for _, text in sorted(named)[:_MAX_VALUES]:
+            for subnet in _possible_origin_subnets(objects, own, text):
                 found = named & pod_subnet_and_dns.variables(service, subnet, installation.domain).items()
                 if found:
                     named -= found
@@ -99,7 +107,7 @@ def _variables(objects: Objects, pod: Pod, own: Subnet | None, installation: Ins
                         yield f"variable {name}: {value} is for a service {service.name} that the Pod lacks"
 
 
-def _probes(objects: Objects, pod: Pod) -> Iterator[str]:
+def _copied_probe_messages(objects: Objects, pod: Pod) -> Iterator[str]:
     if pod.metadata.annotation(probe_ports.ANNOTATION):  # it maps them to the original ports
         return
     called = probe_finder.undeclared_probe_ports(pod)

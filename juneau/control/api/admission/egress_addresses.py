@@ -19,7 +19,7 @@ from juneau.model.egress_destinations import AddressOwner
 _CHOOSE_ANOTHER: Final = "choose an unused address that can be added to a node's interface"
 
 
-def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
     addresses = new.spec.egress_addresses
     if len(set(addresses)) < len(addresses):
         yield Refusal("spec.egressAddresses has an address twice", "remove one of the two")
@@ -33,7 +33,7 @@ def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installati
         return
 
     for address in added:
-        for refusal in _conflicts(objects, address, new.name, installation):
+        for refusal in _check_address_is_free(objects, address, new.name, installation):
             yield refusal._replace(cause=f"spec.egressAddresses: {refusal.cause}")
 
     of_others = sum(len(vpc.spec.egress_addresses) for vpc in objects.all(Vpc) if vpc.name != new.name)
@@ -42,13 +42,13 @@ def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installati
         yield Refusal(cause, "remove one that no NATGateway uses")
 
 
-def of_gateway(objects: Objects, gateway: NATGateway, installation: Installation) -> Iterator[Refusal]:
+def check_gateway(objects: Objects, gateway: NATGateway, installation: Installation) -> Iterator[Refusal]:
     address = gateway.spec.egress_address
     vpc = objects.get(Vpc, gateway.spec.vpc)
     if address is None or vpc is None:
         return
 
-    conflict = next(_conflicts(objects, address, vpc.name, installation), None)
+    conflict = next(_check_address_is_free(objects, address, vpc.name, installation), None)
     if conflict:
         yield conflict._replace(cause=f"egress address {conflict.cause}")
     elif address not in vpc.spec.egress_addresses:
@@ -56,7 +56,7 @@ def of_gateway(objects: Objects, gateway: NATGateway, installation: Installation
         yield Refusal(cause, "add it to spec.egressAddresses of the Vpc", (vpc.key,), waits=True)
 
 
-def _conflicts(
+def _check_address_is_free(
     objects: Objects, address: IPv4Address, vpc: str, installation: Installation
 ) -> Iterator[Refusal]:
     reserved = {
@@ -74,12 +74,12 @@ def _conflicts(
             yield Refusal(f"{address} is assigned to {other}", "remove it there first", (other.key,))
 
     for node in objects.all(Node):
-        if str(address) in own_addresses(node):
+        if str(address) in primary_addresses(node):
             cause = f"{address} is the address of {node}, which all its Pods share"
             yield Refusal(cause, _CHOOSE_ANOTHER, (node.key,))
 
 
-def own_addresses(node: Node) -> set[str]:
+def primary_addresses(node: Node) -> set[str]:
     """Return a Node's first InternalIP and ExternalIP. Clouds also list its secondary addresses,
     after those.
     """
@@ -94,18 +94,18 @@ def warnings(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refus
 
     if isinstance(new, NATGateway):
         if new.spec.egress_address:
-            yield from _beside_proxy(new, [vpc, *objects.referring(Subnet, vpc)])
+            yield from _warn_if_proxy_bypasses_gateway(new, [vpc, *objects.referring(Subnet, vpc)])
         return
 
     for gateway in objects.referring(NATGateway, vpc):
         address = gateway.spec.egress_address
         if address in vpc.spec.egress_addresses:
-            yield from _beside_proxy(gateway, [new])
+            yield from _warn_if_proxy_bypasses_gateway(gateway, [new])
         elif address and new is vpc:
             yield Refusal(f"spec.egressAddresses lacks {address}, so {gateway} drops all packets")
 
 
-def _beside_proxy(gateway: NATGateway, networks: list[Vpc | Subnet]) -> Iterator[Refusal]:
+def _warn_if_proxy_bypasses_gateway(gateway: NATGateway, networks: list[Vpc | Subnet]) -> Iterator[Refusal]:
     for network in networks:
         if network.spec.virtual_services.get("proxy", {}).get("enabled"):
             address = gateway.spec.egress_address

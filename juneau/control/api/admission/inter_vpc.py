@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from juneau.control.api.admission import cidr_overlaps, node_port_and_ingress, private_dns, routed_subnets
-from juneau.control.api.admission.refusal_and_common_rules import Refusal, existing
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, check_exists
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.ipam.pool_allocation_order import endpoint_values
@@ -22,7 +22,7 @@ from juneau.control.api.resources import (
 from juneau.model.cluster import DEFAULT_VPC
 
 
-def endpoint(
+def validate_endpoint(
     objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, installation: Installation
 ) -> Iterator[Refusal]:
     vpc = objects.get(Vpc, new.spec.vpc) if old is None else None
@@ -31,13 +31,13 @@ def endpoint(
         yield Refusal(f"{vpc} has no spec.endpointPool", hint, (vpc.key,))
     current_addresses = (old.spec.address, old.status.address) if old else ()
     if new.spec.address and new.spec.address not in current_addresses:
-        yield from _endpoint_address(objects, new)
-    yield from private_dns.endpoint(objects, new, old, installation)
-    yield from node_port_and_ingress.of_endpoint(new, old)
-    yield from routed_subnets.of_endpoint(new, old)
+        yield from _check_requested_address(objects, new)
+    yield from private_dns.check_endpoint_names(objects, new, old, installation)
+    yield from node_port_and_ingress.check_endpoint(new, old)
+    yield from routed_subnets.check_endpoint(new, old)
 
 
-def _endpoint_address(objects: Objects, new: VpcEndpoint) -> Iterator[Refusal]:
+def _check_requested_address(objects: Objects, new: VpcEndpoint) -> Iterator[Refusal]:
     address = new.spec.address
     vpc = objects.get(Vpc, new.spec.vpc)
     where = f"spec.address {address}"
@@ -57,13 +57,13 @@ def _endpoint_address(objects: Objects, new: VpcEndpoint) -> Iterator[Refusal]:
                 yield Refusal(f"{where}: taken by {other} for a Pod", another, (other.key,))
 
 
-def peering(
+def validate_peering(
     objects: Objects, new: VpcPeering, old: VpcPeering | None, installation: Installation
 ) -> Iterator[Refusal]:
     if old is not None:
         return
     one, other = new.spec.vpcs
-    yield from _not_default_vpc(*new.spec.vpcs)
+    yield from _refuse_default_vpc(*new.spec.vpcs)
     if one == other:
         yield Refusal(f"spec.vpcs: both are Vpc {one}", "name two different Vpcs")
         return
@@ -72,40 +72,42 @@ def peering(
     if same is not None:
         yield Refusal(f"{same} connects Vpc {one} and Vpc {other} already", f"use {same}", (same.key,))
     else:
-        yield from cidr_overlaps.between(objects, one, [Key("Vpc", other)], installation)
+        yield from cidr_overlaps.check_connection(objects, one, [Key("Vpc", other)], installation)
 
 
-def _not_default_vpc(*vpcs: str) -> Iterator[Refusal]:
+def _refuse_default_vpc(*vpcs: str) -> Iterator[Refusal]:
     if DEFAULT_VPC in vpcs:
         cause = f"Vpc {DEFAULT_VPC} is the cluster network, which juneau cannot connect to others"
         yield Refusal(cause, "share a Service, or create a VpcEndpoint")
 
 
-def attachment(
+def validate_attachment(
     objects: Objects,
     new: TransitGatewayAttachment,
     old: TransitGatewayAttachment | None,
     installation: Installation,
 ) -> Iterator[Refusal]:
     gateway = new.spec.transit_gateway
-    yield from _not_default_vpc(new.spec.vpc)
+    yield from _refuse_default_vpc(new.spec.vpc)
     if old is None:
         for other in objects.referring(TransitGatewayAttachment, Key("Vpc", new.spec.vpc)):
             if other.spec.transit_gateway == gateway:
                 cause = f"{other} connects Vpc {new.spec.vpc} to TransitGateway {gateway} already"
                 yield Refusal(cause, f"change {other} instead", (other.key,))
     added = sorted(new.tables - (old.tables if old else frozenset()))
-    yield from foreign_tables(objects, gateway, added)
+    yield from check_tables_belong_to_gateway(objects, gateway, added)
     for key in added:
         if key.name != gateway:  # the gateway's controller creates a table of its own name
             field = "spec.association" if key.name == new.association else "spec.propagations"
-            unusable = existing(objects, field, key)
+            unusable = check_exists(objects, field, key)
             if unusable:
                 yield unusable
-    yield from cidr_overlaps.between(objects, new.spec.vpc, added, installation)
+    yield from cidr_overlaps.check_connection(objects, new.spec.vpc, added, installation)
 
 
-def foreign_tables(objects: Objects, gateway: str, tables: Iterable[Key]) -> Iterator[Refusal]:
+def check_tables_belong_to_gateway(
+    objects: Objects, gateway: str, tables: Iterable[Key]
+) -> Iterator[Refusal]:
     for key in tables:
         table = objects.get(TransitGatewayRouteTable, key.name)
         if table is not None and table.spec.transit_gateway != gateway:
@@ -113,7 +115,7 @@ def foreign_tables(objects: Objects, gateway: str, tables: Iterable[Key]) -> Ite
             yield Refusal(cause, "name a table of the same gateway", (table.key,))
 
 
-def gateway(
+def validate_transit_gateway(
     objects: Objects, new: TransitGateway, old: TransitGateway | None, _: Installation
 ) -> Iterator[Refusal]:
     table = objects.get(TransitGatewayRouteTable, new.name) if old is None else None
@@ -123,7 +125,7 @@ def gateway(
         yield Refusal(cause, "choose another name for the gateway", (table.key,))
 
 
-def transit_table(
+def validate_transit_table(
     objects: Objects, new: TransitGatewayRouteTable, old: TransitGatewayRouteTable | None, _: Installation
 ) -> Iterator[Refusal]:
     other = objects.get(TransitGateway, new.name) if old is None else None

@@ -33,49 +33,51 @@ from juneau.model.tenant_trust import Tenancy
 _OUR_WORDS: Final = re.compile("juneau|loutres", re.IGNORECASE)
 """The words that make a key look like one of juneau's. The webhook's match conditions have the same pattern.
 """
-_COMPARED: Final = 8
+_MAX_COMPARED_KEYS: Final = 8
 """The most new label and annotation keys of one object that are checked for a misspelt prefix, because a
 tenant can write thousands. Only keys that contain "juneau" or "loutres", in any case, count.
 """
-_SIMILAR: Final = 0.9
+_MIN_SIMILARITY: Final = 0.9
 _CONSUMERS: Final = ANNOTATION + CONSUMERS
 _POD_SECURITY: Final = "pod-security.kubernetes.io/enforce"
 
 
-def find(objects: Objects, new: Resource, old: Resource | None, rules: Tenancy) -> Iterator[Refusal]:
+def find_warnings(objects: Objects, new: Resource, old: Resource | None, rules: Tenancy) -> Iterator[Refusal]:
     """Yield a warning for each way in which a change may weaken isolation by mistake. `new` is the object
     after mutation.
     """
     match new:
         case Pod():
-            yield from _misspelt(new, old)
-            yield from _empty(new, old, "subnet")
+            yield from _warn_of_misspelt_keys(new, old)
+            yield from _warn_of_empty_annotation(new, old, "subnet")
         case Service():
-            yield from _misspelt(new, old)
-            yield from _empty(new, old, "vpc")
-            yield from _no_consumers(new, old if isinstance(old, Service) else None)
+            yield from _warn_of_misspelt_keys(new, old)
+            yield from _warn_of_empty_annotation(new, old, "vpc")
+            yield from _warn_of_empty_consumer_list(new, old if isinstance(old, Service) else None)
         case Namespace():
-            yield from _of_namespace(objects, new, old if isinstance(old, Namespace) else None, rules)
-        case Vpc() | Subnet() if rules.strict and _selects_all(new) and not _selects_all(old):
+            yield from _namespace_warnings(objects, new, old if isinstance(old, Namespace) else None, rules)
+        case Vpc() | Subnet() if (
+            rules.strict and _selects_all_namespaces(new) and not _selects_all_namespaces(old)
+        ):
             cause = "spec.allowedNamespaces is empty, so it selects every namespace"
             yield Refusal(cause, "with tenancy.strict, leave it out to admit only labelled namespaces")
 
 
-def _of_namespace(
+def _namespace_warnings(
     objects: Objects, new: Namespace, old: Namespace | None, rules: Tenancy
 ) -> Iterator[Refusal]:
-    yield from _misspelt(new, old)
-    lost_label = tenancy.lost_label(new, old)
+    yield from _warn_of_misspelt_keys(new, old)
+    lost_label = tenancy.check_label_not_lost(new, old)
     if lost_label:
         yield lost_label
     if old is not None:
-        yield from _no_longer_excluded(objects, new, old)
-    if rules.strict and _allows_privileged(new) and not (old and _allows_privileged(old)):
+        yield from _warn_if_no_longer_excluded(objects, new, old)
+    if rules.strict and _is_confined_but_privileged(new) and not (old and _is_confined_but_privileged(old)):
         cause = f"label {_POD_SECURITY} is not baseline or restricted, so Pods may leave their Subnet"
         yield Refusal(cause, "set it, unless that is the default of the cluster")
 
 
-def _misspelt(new: Resource, old: Resource | None) -> Iterator[Refusal]:
+def _warn_of_misspelt_keys(new: Resource, old: Resource | None) -> Iterator[Refusal]:
     """Warn of each added label or annotation whose key resembles one of juneau's, but lacks its exact prefix.
     Another rule refuses unknown keys that have the prefix.
     """
@@ -84,7 +86,7 @@ def _misspelt(new: Resource, old: Resource | None) -> Iterator[Refusal]:
     if old is not None:
         names -= {*old.metadata.labels, *old.metadata.annotations}
     suspects = (name for name in sorted(names) if _OUR_WORDS.search(name) and not name.startswith(ANNOTATION))
-    for name in islice(suspects, _COMPARED):
+    for name in islice(suspects, _MAX_COMPARED_KEYS):
         meant = next((key for key in known if _resembles(name.lower(), key)), "")
         if meant:
             what = "label" if new.kind in LABELS else "annotation"
@@ -92,16 +94,18 @@ def _misspelt(new: Resource, old: Resource | None) -> Iterator[Refusal]:
 
 
 def _resembles(name: str, key: str) -> bool:
-    return name.endswith(f"/{key}") or SequenceMatcher(None, name, ANNOTATION + key).ratio() >= _SIMILAR
+    return (
+        name.endswith(f"/{key}") or SequenceMatcher(None, name, ANNOTATION + key).ratio() >= _MIN_SIMILARITY
+    )
 
 
-def _empty(new: Pod | Service, old: Resource | None, key: str) -> Iterator[Refusal]:
+def _warn_of_empty_annotation(new: Pod | Service, old: Resource | None, key: str) -> Iterator[Refusal]:
     if old is None and new.metadata.annotations.get(ANNOTATION + key) == "":
         cause = f"annotation {ANNOTATION}{key} is empty, so the {new.kind} is in the cluster network"
         yield Refusal(cause, "give it a name, or leave it out")
 
 
-def _no_consumers(new: Service, old: Service | None) -> Iterator[Refusal]:
+def _warn_of_empty_consumer_list(new: Service, old: Service | None) -> Iterator[Refusal]:
     text = new.metadata.annotations.get(_CONSUMERS)
     if text is None or new.allowed_consumers or not new.shared:
         return
@@ -111,7 +115,7 @@ def _no_consumers(new: Service, old: Service | None) -> Iterator[Refusal]:
     yield Refusal(cause, f"to share it with none, remove {ANNOTATION}shared-service")
 
 
-def _no_longer_excluded(objects: Objects, new: Namespace, old: Namespace) -> Iterator[Refusal]:
+def _warn_if_no_longer_excluded(objects: Objects, new: Namespace, old: Namespace) -> Iterator[Refusal]:
     """Warn if `spec.allowedNamespaces` of a Vpc or Subnet now selects the namespace, because a label that a
     NotIn or DoesNotExist expression excluded was removed or changed.
     """
@@ -128,10 +132,10 @@ def _no_longer_excluded(objects: Objects, new: Namespace, old: Namespace) -> Ite
                 yield Refusal(cause, because=(place.key,))
 
 
-def _allows_privileged(namespace: Namespace) -> bool:
+def _is_confined_but_privileged(namespace: Namespace) -> bool:
     return namespace.is_confined and namespace.labels.get(_POD_SECURITY) not in ("baseline", "restricted")
 
 
-def _selects_all(place: Resource | None) -> bool:
+def _selects_all_namespaces(place: Resource | None) -> bool:
     selector = place.spec.allowed_namespaces if isinstance(place, Vpc | Subnet) else None
     return selector is not None and selector.is_empty

@@ -19,14 +19,14 @@ from juneau.model.netpol.semantics import NAME_LABEL
 
 
 def warnings(objects: Objects, deleted: Resource) -> Iterator[Refusal]:
-    for grant, relation in _grants(objects, deleted):
-        if not _leaves_too(objects, grant, deleted):
+    for grant, relation in _find_grants(objects, deleted):
+        if not _is_deleted_too(objects, grant, deleted):
             cause = f"{grant} still {relation}, which will hold for the next {deleted.kind} of this name"
             # Without `because`: a failure to read the grant again would refuse the deletion.
             yield Refusal(cause, "change or delete it, unless you want that")
 
 
-def _grants(objects: Objects, deleted: Resource) -> Iterator[tuple[Resource, str]]:
+def _find_grants(objects: Objects, deleted: Resource) -> Iterator[tuple[Resource, str]]:
     """Yield each object that gives or gets access by the name of `deleted`, and a phrase that says how."""
     match deleted:
         case Vpc():
@@ -57,7 +57,7 @@ def _allows_by_name(network: Vpc | Subnet, namespace: Namespace) -> bool:
     return not selector.matches(namespace.labels | {NAME_LABEL: ""})
 
 
-def _leaves_too(objects: Objects, grant: Resource, deleted: Resource) -> bool:
+def _is_deleted_too(objects: Objects, grant: Resource, deleted: Resource) -> bool:
     """Return whether `grant` or its namespace is being deleted, or is in the Helm release of `deleted`."""
     release = helm_release(deleted)
     for each in filter(None, (grant, objects.get(Namespace, grant.namespace))):

@@ -18,12 +18,12 @@ from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.link_local_service_addresses import HOST_LINK
 
 
-def refusals(new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+def check_pool(new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
     """Refuse each CIDR added to the Vpc's endpoint pool that overlaps 169.254.77.0/24 (`HOST_LINK`), which
     juneau uses itself, or that contains the link-local address of a virtual service.
     """
     hint = "choose another range"
-    for cidr in _added(new, old):
+    for cidr in _added_pool_cidrs(new, old):
         if cidr.overlaps(HOST_LINK):
             yield Refusal(f"endpoint pool {cidr} overlaps {HOST_LINK}, which juneau uses itself", hint)
         for service, address in installation.link_local.items():
@@ -34,7 +34,7 @@ def refusals(new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[
 def warnings(new: Vpc, old: Resource | None) -> Iterator[Refusal]:
     """Warn of each added CIDR with link-local or metadata addresses."""
     clients = "the nodes and their Pods" if new.name == DEFAULT_VPC else "the Vpc's Pods"
-    for cidr in _added(new, old):
+    for cidr in _added_pool_cidrs(new, old):
         if any(map(cidr.overlaps, METADATA)):
             cause = (
                 f"endpoint pool {cidr} has link-local or metadata addresses, which cloud SDKs trust: whoever "
@@ -43,14 +43,14 @@ def warnings(new: Vpc, old: Resource | None) -> Iterator[Refusal]:
             yield Refusal(cause, "choose a private range, unless clients need such an address")
 
 
-def _added(new: Vpc, old: Resource | None) -> Iterator[IPv4Network]:
+def _added_pool_cidrs(new: Vpc, old: Resource | None) -> Iterator[IPv4Network]:
     """Yield the CIDRs of the new pool that are not within a CIDR of the old one."""
-    stored = _cidrs(old)
-    for cidr in _cidrs(new):
+    stored = _pool_cidrs(old)
+    for cidr in _pool_cidrs(new):
         if not any(map(cidr.subnet_of, stored)):
             yield cidr
 
 
-def _cidrs(vpc: Resource | None) -> tuple[IPv4Network, ...]:
+def _pool_cidrs(vpc: Resource | None) -> tuple[IPv4Network, ...]:
     pool = vpc.spec.endpoint_pool if isinstance(vpc, Vpc) else None
     return pool.cidrs if pool else ()

@@ -17,14 +17,14 @@ from juneau.model.domain_patterns import patterns_matching
 from juneau.model.egress_destinations import AddressOwner, BlockedCidr
 
 _FIELD: Final = "spec.allowedPrivateCIDRs"
-_LISTED: Final = 3
+_MAX_LISTED_NAMES: Final = 3
 _MAX_COMPARED: Final = 2000
 """The most `allowedDomains` entries, of all NATGateways of a Vpc together, that are compared with a DNS
 allowlist. With more, the comparison and its warnings are skipped, which bounds the work for one request.
 """
 
 
-def gateway(
+def validate_nat_gateway(
     objects: Objects, new: NATGateway, _old: NATGateway | None, installation: Installation
 ) -> Iterator[Refusal]:
     if new.spec.vpc == DEFAULT_VPC:
@@ -34,10 +34,10 @@ def gateway(
         if not installation.tenancy.allows_range(cidr):
             cause = f"{_FIELD}: {cidr} is not in the operator's list tenancy.allowedServers"
             yield Refusal(cause, "leave it out, or have it listed there without a port")
-    yield from egress_addresses.of_gateway(objects, new, installation)
+    yield from egress_addresses.check_gateway(objects, new, installation)
 
 
-def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refusal]:
+def warn_of_ineffective_cidrs(new: NATGateway, installation: Installation) -> Iterator[Refusal]:
     """Yield a warning for each CIDR in `spec.allowedPrivateCIDRs` that has no effect, because it is public or
     is always blocked.
     """
@@ -47,7 +47,7 @@ def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refu
         *(BlockedCidr(cidr, AddressOwner.SERVICES) for cidr in installation.service_cidrs),
     ]
     for cidr in new.spec.allowed_private_cidrs:
-        owner = _owner(never, cidr)
+        owner = _blocking_owner(never, cidr)
         if owner:
             yield Refusal(f"{_FIELD}: {cidr} stays blocked, because it is {owner.value}", "leave it out")
         elif not any(map(cidr.overlaps, egress_destinations.PRIVATE)):
@@ -60,7 +60,7 @@ def without_effect(new: NATGateway, installation: Installation) -> Iterator[Refu
             yield Refusal(f"{_FIELD}: {cidr} is public, and {rule}", hint)
 
 
-def untrusted_upstreams(objects: Objects, new: NATGateway) -> Iterator[Refusal]:
+def warn_of_untrusted_upstreams(objects: Objects, new: NATGateway) -> Iterator[Refusal]:
     """Warn if the gateway has `allowedDomains` while its Vpc sets DNS `upstreams`. Only answers from the
     node's nameservers allow egress to an address.
     """
@@ -70,7 +70,7 @@ def untrusted_upstreams(objects: Objects, new: NATGateway) -> Iterator[Refusal]:
         yield Refusal(cause, "remove its spec.virtualServices.dns.upstreams")
 
 
-def differing_lists(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refusal]:
+def warn_of_differing_allowlists(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refusal]:
     """Warn of names that a NATGateway of the Vpc has in `allowedDomains` but the DNS allowlist lacks, and of
     the reverse. The allowlist is that of `new` if it is a Subnet, and otherwise that of the Vpc.
 
@@ -85,11 +85,11 @@ def differing_lists(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterato
     if not isinstance(listed, list):
         return  # without an allowlist, every name resolves
 
-    lists = _allowed_domains(objects, vpc, new)
+    lists = _allowed_domains_per_gateway(objects, vpc, new)
     if sum(len(each or ()) for each in lists) > _MAX_COMPARED:
         return  # a warning is not worth delaying the admission of other objects
-    reachable = _patterns(name for each in lists for name in each or ())
-    resolvable = _patterns(listed)
+    reachable = _normalize_patterns(name for each in lists for name in each or ())
+    resolvable = _normalize_patterns(listed)
 
     # A Subnet's settings override those of its Vpc.
     dns = {**vpc.spec.virtual_services.get("dns", {}), **owner.spec.virtual_services.get("dns", {})}
@@ -97,20 +97,20 @@ def differing_lists(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterato
 
     # A gateway opens only addresses that DNS has answered, so a name must resolve to be reachable.
     if not dns.get("allowFromGateways"):
-        names = _missing(reachable, resolvable)
+        names = _describe_unmatched(reachable, resolvable)
         if names:
             cause = f"the DNS allowlist of {owner} lacks {names}, which a NATGateway allows"
             yield Refusal(cause, "to keep one list, set spec.virtualServices.dns.allowFromGateways: true")
 
     has_other_uses = not lists or None in lists or proxy.get("enabled") or dns.get("forward")
     if not has_other_uses:
-        names = _missing(resolvable, reachable)
+        names = _describe_unmatched(resolvable, reachable)
         if names:
             cause = f"the DNS allowlist of {owner} has {names}, which no NATGateway allows"
             yield Refusal(cause, "add to spec.allowedDomains what Pods should reach")
 
 
-def _allowed_domains(
+def _allowed_domains_per_gateway(
     objects: Objects, vpc: Vpc, new: NATGateway | Vpc | Subnet
 ) -> list[tuple[str, ...] | None]:
     """Return `allowedDomains` of each gateway of the Vpc, as they will be once `new` is stored. None stands
@@ -122,11 +122,11 @@ def _allowed_domains(
     return [each.spec.allowed_domains for each in gateways.values()]
 
 
-def _patterns(entries: Iterable[object]) -> set[str]:
+def _normalize_patterns(entries: Iterable[object]) -> set[str]:
     return {str(each).partition(":")[0].lower().removesuffix(".") for each in entries}
 
 
-def _missing(patterns: set[str], others: set[str]) -> str:
+def _describe_unmatched(patterns: set[str], others: set[str]) -> str:
     """Return the first few domain `patterns` that overlap none of the patterns in `others`, separated by
     commas, or "" if there are none.
 
@@ -134,26 +134,26 @@ def _missing(patterns: set[str], others: set[str]) -> str:
     """
     above_others = {wider for each in others - patterns for wider in patterns_matching(each)}
     found = sorted(each for each in patterns - above_others if others.isdisjoint(patterns_matching(each)))
-    more = ", …" if len(found) > _LISTED else ""
-    return ", ".join(found[:_LISTED]) + more
+    more = ", …" if len(found) > _MAX_LISTED_NAMES else ""
+    return ", ".join(found[:_MAX_LISTED_NAMES]) + more
 
 
-def _owner(never: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:
+def _blocking_owner(never: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:
     return next((each.owner for each in never if cidr.subnet_of(each.cidr)), None)
 
 
-def foreign(table: RouteTable, found: NATGateway) -> str:
+def vpc_mismatch_message(table: RouteTable, found: NATGateway) -> str:
     """Return why the routes of `table` cannot use the gateway `found`, or "" if they share a Vpc."""
     if found.spec.vpc == table.spec.vpc:
         return ""
     return f"{found} belongs to Vpc {found.spec.vpc}, not to Vpc {table.spec.vpc}"
 
 
-def routes(objects: Objects, new: RouteTable, old: RouteTable | None) -> Iterator[Refusal]:
+def check_routes(objects: Objects, new: RouteTable, old: RouteTable | None) -> Iterator[Refusal]:
     known = set(old.spec.routes if old else ())
     for route in new.spec.routes:
         is_new = route.via.type == "natGateway" and route not in known
         found = objects.get(NATGateway, route.via.nat_gateway) if is_new else None
-        cause = foreign(new, found) if found else ""
+        cause = vpc_mismatch_message(new, found) if found else ""
         if found is not None and cause:
             yield Refusal(f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", (found.key,))

@@ -19,11 +19,11 @@ from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
 from juneau.model.netpol.suggested_rule import ingress_rule
 
-_MATCHED_PODS: Final = 64
+_MAX_EXAMINED_PODS: Final = 64
 """The most Pods that are matched against a policy's podSelector to find the Vpcs in which the policy applies.
 This is needed only if the policy's namespace is not assigned to a Vpc as a whole.
 """
-_LISTED_PORTS: Final = 8
+_MAX_LISTED_PORTS: Final = 8
 
 
 def _snat_subnet(objects: Objects, vpc: str) -> Subnet | None:
@@ -32,26 +32,28 @@ def _snat_subnet(objects: Objects, vpc: str) -> Subnet | None:
     return objects.get(Subnet, found.spec.nat_source_subnet) if found else None
 
 
-def unmatched_clients(objects: Objects, given: NetworkPolicy) -> Iterator[Refusal]:
+def warn_of_unmatched_clients(objects: Objects, given: NetworkPolicy) -> Iterator[Refusal]:
     if "Ingress" not in given.spec.directions:
         return
-    for vpc in _selected_vpcs(objects, given):
+    for vpc in _vpcs_of_selected_pods(objects, given):
         subnet = _snat_subnet(objects, vpc)
-        if subnet is None or _has_rule(objects, given, subnet.spec.cidr):
+        if subnet is None or _is_ingress_allowed_from(objects, given, subnet.spec.cidr):
             continue
         for index, rule in enumerate(given.spec.ingress):
             selectors = (peer.namespace_selector for peer in rule.peers if peer.namespace_selector)
-            if not all(_names_only(objects, each, given.namespace, vpc) for each in selectors):
-                yield _warning(index, rule, subnet)
-                yield from _about_callers(objects, vpc)
+            if not all(
+                _names_only_namespaces_of_vpc(objects, each, given.namespace, vpc) for each in selectors
+            ):
+                yield _unmatched_rule_warning(index, rule, subnet)
+                yield from _warn_of_caller_addresses(objects, vpc)
 
 
-def _warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
+def _unmatched_rule_warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
     cause = (
         f"spec.ingress[{index}]: no namespaceSelector matches an ingress controller or another client"
         f" outside Vpc {subnet.spec.vpc}, because they are SNATed into {subnet.spec.cidr}"
     )
-    is_long = len(rule.ports) > _LISTED_PORTS
+    is_long = len(rule.ports) > _MAX_LISTED_PORTS
     ports = () if is_long else (port.model_dump(by_alias=True) for port in rule.ports)
     hint = f"to allow them all, add the rule {ingress_rule(subnet.spec.cidr, ports)}"
     if is_long:
@@ -59,34 +61,34 @@ def _warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
     return Refusal(cause, hint)
 
 
-def _about_callers(objects: Objects, name: str) -> Iterator[Refusal]:
+def _warn_of_caller_addresses(objects: Objects, name: str) -> Iterator[Refusal]:
     vpc = objects.get(Vpc, name)
     if vpc is not None and vpc.spec.caller_addresses:
         cause = "behind a Service with caller addresses, that rule does not match Pods of other Vpcs"
         yield Refusal(cause, "allow each tenant with an ipBlock for its caller range: kubectl get vpcs")
 
 
-def _vpc_of(objects: Objects, subnet: str) -> str:
+def _vpc_of_subnet(objects: Objects, subnet: str) -> str:
     found = objects.get(Subnet, subnet)
     return found.spec.vpc if found else DEFAULT_VPC
 
 
 def _vpc_of_namespace(objects: Objects, name: str) -> str:
     found = objects.get(Namespace, name)
-    return _vpc_of(objects, found.subnet) if found else DEFAULT_VPC
+    return _vpc_of_subnet(objects, found.subnet) if found else DEFAULT_VPC
 
 
-def _selected_vpcs(objects: Objects, given: NetworkPolicy) -> list[str]:
+def _vpcs_of_selected_pods(objects: Objects, given: NetworkPolicy) -> list[str]:
     vpc = _vpc_of_namespace(objects, given.namespace)
     if vpc != DEFAULT_VPC:
         return [vpc]
     selector = policy_of(given).selector
     interfaces = objects.inside(NetworkInterface, given.namespace)
-    selected = (each for each in interfaces[:_MATCHED_PODS] if selector.matches(each.status.pod_labels))
-    return sorted({_vpc_of(objects, each.spec.subnet) for each in selected})
+    selected = (each for each in interfaces[:_MAX_EXAMINED_PODS] if selector.matches(each.status.pod_labels))
+    return sorted({_vpc_of_subnet(objects, each.spec.subnet) for each in selected})
 
 
-def _names_only(objects: Objects, selector: PolicySelector, own: str, vpc: str) -> bool:
+def _names_only_namespaces_of_vpc(objects: Objects, selector: PolicySelector, own: str, vpc: str) -> bool:
     """Return whether a selector lists namespaces by name, and each of them is the namespace `own` or has a
     label that names a Subnet of `vpc`.
     """
@@ -101,7 +103,7 @@ def _names_only(objects: Objects, selector: PolicySelector, own: str, vpc: str) 
     )
 
 
-def _has_rule(objects: Objects, given: NetworkPolicy, cidr: IPv4Network) -> bool:
+def _is_ingress_allowed_from(objects: Objects, given: NetworkPolicy, cidr: IPv4Network) -> bool:
     """Return whether `given`, or another policy of its namespace with the same or an empty podSelector,
     allows ingress from `cidr` at some port.
 

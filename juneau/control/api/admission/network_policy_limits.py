@@ -16,7 +16,7 @@ from juneau.control.api.conversion.network_policy_size import (
     NAMESPACE_ITEMS,
     NAMESPACE_POLICIES,
     PolicySize,
-    excess,
+    exceeded_limits,
     size_of,
 )
 from juneau.control.api.graph.object_index import Objects
@@ -38,7 +38,7 @@ _PORT_NAME: Final = re.compile(r"(?=.{1,15}$)(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
 _PORTS: Final = range(1, 65536)
 
 
-def within_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy | None) -> Iterator[Refusal]:
+def check_policy_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy | None) -> Iterator[Refusal]:
     """Refuse a policy that is created above a size limit, or grows above one. The limits apply to the policy
     itself, and to the number and the total size of the policies in its namespace.
 
@@ -46,7 +46,7 @@ def within_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy | Non
     """
     size = size_of(new)
     before = size_of(old) if old else PolicySize()
-    found = [Refusal(text) for _, text in excess(size, before)]
+    found = [Refusal(text) for _, text in exceeded_limits(size, before)]
     if found:
         yield from found
         return
@@ -56,36 +56,36 @@ def within_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy | Non
     if old is None and len(others) >= NAMESPACE_POLICIES:
         cause = f"namespace {new.namespace} has {len(others)} NetworkPolicies"
         yield Refusal(cause, f"at most {NAMESPACE_POLICIES}: merge or delete some")
-    elif any(total > NAMESPACE_ITEMS for total in accumulate(map(_items, others), initial=size.items)):
+    elif any(total > NAMESPACE_ITEMS for total in accumulate(map(_count_items, others), initial=size.items)):
         cause = f"the NetworkPolicies of namespace {new.namespace} would have too many list items"
         yield Refusal(cause, f"at most {NAMESPACE_ITEMS} together: shorten or delete some")
 
 
-def _items(policy: NetworkPolicy) -> int:
+def _count_items(policy: NetworkPolicy) -> int:
     return size_of(policy).items
 
 
-def network_policy(new: NetworkPolicy) -> Iterator[Refusal]:
+def validate_network_policy(new: NetworkPolicy) -> Iterator[Refusal]:
     spec = new.spec
-    yield from selector_errors("spec.podSelector", spec.pod_selector)
+    yield from check_selector("spec.podSelector", spec.pod_selector)
     for each in spec.policy_types:
         if each not in ("Ingress", "Egress"):
             yield Refusal(f"spec.policyTypes: {each!r} is unknown", "write Ingress or Egress")
     if len(spec.policy_types) > 2:
         yield Refusal("spec.policyTypes: at most 2 are allowed")
-    yield from _rules("spec.ingress", "from", spec.ingress)
-    yield from _rules("spec.egress", "to", spec.egress)
+    yield from _check_rules("spec.ingress", "from", spec.ingress)
+    yield from _check_rules("spec.egress", "to", spec.egress)
 
 
-def _rules(field: str, peers: str, rules: Sequence[IngressRule | EgressRule]) -> Iterator[Refusal]:
+def _check_rules(field: str, peers: str, rules: Sequence[IngressRule | EgressRule]) -> Iterator[Refusal]:
     for number, rule in enumerate(rules):
         for index, port in enumerate(rule.ports):
-            yield from _port(f"{field}.{number}.ports.{index}", port)
+            yield from _check_port(f"{field}.{number}.ports.{index}", port)
         for index, peer in enumerate(rule.peers):
-            yield from _peer(f"{field}.{number}.{peers}.{index}", peer)
+            yield from _check_peer(f"{field}.{number}.{peers}.{index}", peer)
 
 
-def _port(field: str, given: PolicyPort) -> Iterator[Refusal]:
+def _check_port(field: str, given: PolicyPort) -> Iterator[Refusal]:
     port = given.port
     end = given.end_port
     if given.protocol not in ("TCP", "UDP", "SCTP"):
@@ -101,46 +101,46 @@ def _port(field: str, given: PolicyPort) -> Iterator[Refusal]:
         yield Refusal(f"{field}.endPort: {end} is not between port {port} and 65535")
 
 
-def _peer(field: str, peer: PolicyPeer) -> Iterator[Refusal]:
+def _check_peer(field: str, peer: PolicyPeer) -> Iterator[Refusal]:
     selectors = {"podSelector": peer.pod_selector, "namespaceSelector": peer.namespace_selector}
     given = {name: selector for name, selector in selectors.items() if selector is not None}
     for name, selector in given.items():
-        yield from selector_errors(f"{field}.{name}", selector)
+        yield from check_selector(f"{field}.{name}", selector)
     if peer.ip_block is None:
         if not given:
             yield Refusal(f"{field}: names no peer", "give it podSelector, namespaceSelector or ipBlock")
     elif given:
         yield Refusal(f"{field}: has ipBlock and a selector", "make two peers of it")
     else:
-        yield from _block(f"{field}.ipBlock", peer.ip_block)
+        yield from _check_ip_block(f"{field}.ipBlock", peer.ip_block)
 
 
-def _block(field: str, block: IpBlock) -> Iterator[Refusal]:
-    whole = _network(block.cidr)
+def _check_ip_block(field: str, block: IpBlock) -> Iterator[Refusal]:
+    whole = _parse_cidr(block.cidr)
     if whole is None:
         yield Refusal(f"{field}.cidr: {block.cidr!r} is not a CIDR", "write it as 10.80.0.0/24")
         return
     for text in block.without:
-        part = _network(text)
+        part = _parse_cidr(text)
         if part is None:
             yield Refusal(f"{field}.except: {text!r} is not a CIDR", "write it as 10.80.0.0/24")
         elif part.network_address not in whole or part.prefixlen <= whole.prefixlen:
             yield Refusal(f"{field}.except: {text} is not a part of {block.cidr}")
 
 
-def _network(text: str) -> IPv4Network | IPv6Network | None:
+def _parse_cidr(text: str) -> IPv4Network | IPv6Network | None:
     try:
         return ip_network(text, strict=False) if text.partition("/")[2].isdecimal() else None
     except ValueError:
         return None
 
 
-def selector_errors(field: str, selector: PolicySelector) -> Iterator[Refusal]:
+def check_selector(field: str, selector: PolicySelector) -> Iterator[Refusal]:
     for key, value in selector.match_labels.items():
-        yield from _label(f"{field}.matchLabels", key, (value,))
+        yield from _check_label(f"{field}.matchLabels", key, (value,))
     for index, each in enumerate(selector.match_expressions):
         place = f"{field}.matchExpressions.{index}"
-        yield from _label(place, each.key, each.values)
+        yield from _check_label(place, each.key, each.values)
         if each.operator not in ("In", "NotIn", "Exists", "DoesNotExist"):
             hint = "write In, NotIn, Exists or DoesNotExist"
             yield Refusal(f"{place}.operator: {each.operator!r} is unknown", hint)
@@ -148,7 +148,7 @@ def selector_errors(field: str, selector: PolicySelector) -> Iterator[Refusal]:
             yield Refusal(f"{place}: needs values with In and NotIn, and none with Exists and DoesNotExist")
 
 
-def _label(field: str, key: str, values: tuple[str, ...]) -> Iterator[Refusal]:
+def _check_label(field: str, key: str, values: tuple[str, ...]) -> Iterator[Refusal]:
     hint = "at most 63 letters, digits, '-', '_' and '.'"
     if not _LABEL_KEY.fullmatch(key):
         yield Refusal(f"{field}: {key!r} is not the name of a label", hint)

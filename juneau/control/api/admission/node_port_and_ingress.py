@@ -22,7 +22,7 @@ _LONGEST_NAME: Final = 63
 # Node ports
 
 
-def closed(objects: Objects, service: Service) -> Refusal | None:
+def why_node_ports_are_closed(objects: Objects, service: Service) -> Refusal | None:
     """Return a refusal if a Service has node ports but its Vpc does not allow them, and otherwise None.
     Another rule reports a missing Vpc.
     """
@@ -33,7 +33,7 @@ def closed(objects: Objects, service: Service) -> Refusal | None:
     return Refusal(cause, policy.node_ports_advice(vpc.name, vpc.spec), (vpc.key,))
 
 
-def ignored(service: Service, vpc: Vpc | None = None) -> Iterator[Refusal]:
+def warn_of_ignored_fields(service: Service, vpc: Vpc | None = None) -> Iterator[Refusal]:
     """Yield a warning for each field about external traffic that a Vpc ignores or treats differently."""
     spec = service.spec
     if service.vpc == DEFAULT_VPC:
@@ -53,7 +53,7 @@ def ignored(service: Service, vpc: Vpc | None = None) -> Iterator[Refusal]:
         yield Refusal(f"{', '.join(others)} gets no node port in a Vpc: only TCP and UDP are supported")
 
 
-def of_vpc(new: Vpc) -> Iterator[Refusal]:
+def check_vpc(new: Vpc) -> Iterator[Refusal]:
     if new.name == DEFAULT_VPC and new.spec.node_ports:
         cause = "spec.service.provider.nodePorts: the cluster network has them anyway"
         yield Refusal(cause, "leave it out")
@@ -70,7 +70,7 @@ def ingress_service_key(endpoint: VpcEndpoint) -> Key:
     return Key("Service", service.name + SERVICE_SUFFIX, service.namespace)
 
 
-def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
+def check_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
     if old is not None and old.spec.ingress and old.spec.service != new.spec.service:
         cause = "spec.service cannot be changed with spec.ingress: requests for one would reach the other"
         yield Refusal(cause, "create another VpcEndpoint instead")
@@ -87,7 +87,7 @@ def of_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
         yield Refusal(cause, "give the Service a shorter name")
 
 
-def of_backend(objects: Objects, key: Key, ports: Set[int | str]) -> Refusal | None:
+def ingress_backend_warning(objects: Objects, key: Key, ports: Set[int | str]) -> Refusal | None:
     """Return a warning if an Ingress should not name the Service `key` because it is in a Vpc, and otherwise
     None. `ports` are the numbers or names of the Service's ports that the Ingress uses.
 
@@ -103,9 +103,9 @@ def of_backend(objects: Objects, key: Key, ports: Set[int | str]) -> Refusal | N
     if not is_in_vpc or key.name.endswith(SERVICE_SUFFIX):
         return None
 
-    open_ports = _cluster_ports(objects, service, namespace)
+    open_ports = _open_cluster_ports(objects, service, namespace)
     if open_ports:
-        return _closed_target(service, ports, open_ports) if service else None
+        return _closed_target_port_warning(service, ports, open_ports) if service else None
 
     effect = "fails to connect, or reaches a host with a Pod's address"
     cause = f"{key} is in a Vpc, so an ingress controller outside it {effect}"
@@ -113,7 +113,7 @@ def of_backend(objects: Objects, key: Key, ports: Set[int | str]) -> Refusal | N
     return Refusal(cause, hint, (key,))
 
 
-def _cluster_ports(objects: Objects, service: Service | None, namespace: Namespace | None) -> set[int]:
+def _open_cluster_ports(objects: Objects, service: Service | None, namespace: Namespace | None) -> set[int]:
     """Return the ports at which the cluster network reaches the Service's Pods. These may not exist yet, so
     they are assumed in the namespace's Subnet, or else in any Subnet of the Service's Vpc.
     """
@@ -124,7 +124,9 @@ def _cluster_ports(objects: Objects, service: Service | None, namespace: Namespa
     return {port for each in subnets if each.status.is_true(ROUTED) for port in each.spec.cluster_ports}
 
 
-def _closed_target(service: Service, used: Set[int | str], open_ports: Set[int]) -> Refusal | None:
+def _closed_target_port_warning(
+    service: Service, used: Set[int | str], open_ports: Set[int]
+) -> Refusal | None:
     for port in service.spec.ports:
         target = port.target_port or port.port
         if isinstance(target, str):

@@ -34,10 +34,12 @@ _UNSUPPORTED = {
 }
 
 
-def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation) -> Iterator[Refusal]:
-    yield from bandwidth.refusals(new, old)
+def validate_pod(
+    objects: Objects, new: Pod, old: Pod | None, installation: Installation
+) -> Iterator[Refusal]:
+    yield from bandwidth.check_limits(new, old)
     if old is not None:
-        yield from _changed_annotations(new, old)
+        yield from _check_immutable_annotations(new, old)
         if address_check.container_of(new.spec) != address_check.container_of(old.spec):
             cause = f"init container {address_check.NAME} cannot be changed"
             yield Refusal(cause, "name only your own containers, or delete the Pod and create it again")
@@ -46,7 +48,9 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
         if new.metadata.annotation(key):
             yield Refusal(f"annotation {ANNOTATION}{key}: {what} are not supported", hint)
     place = DEFAULT_SUBNET if new.spec.host_network else new.subnet
-    refusal = tenancy.into_subnet(objects, tenancy.namespace_of(objects, new), place, installation.tenancy)
+    refusal = tenancy.check_subnet_access(
+        objects, tenancy.namespace_of(objects, new), place, installation.tenancy
+    )
     if refusal:
         yield refusal._replace(waits=False)
         return  # other refusals could name another tenant's Pods
@@ -58,14 +62,14 @@ def pod(objects: Objects, new: Pod, old: Pod | None, installation: Installation)
         return
     subnet = objects.get(Subnet, new.subnet)
     if subnet is not None and subnet.spec.vpc != DEFAULT_VPC:
-        yield from _host_ports(new, subnet)
+        yield from _refuse_host_ports(new, subnet)
         if new.spec.node_name and installation.restricts_placement:
-            yield from _named_node(objects, new.spec.node_name)
+            yield from _check_named_node(objects, new.spec.node_name)
     if subnet is not None and new.pinned_address:
-        yield from _address(objects, new, subnet, installation)
+        yield from _check_pinned_address(objects, new, subnet, installation)
 
 
-def _changed_annotations(new: Pod, old: Pod) -> Iterator[Refusal]:
+def _check_immutable_annotations(new: Pod, old: Pod) -> Iterator[Refusal]:
     for key in ("subnet", "address", probe_ports.ANNOTATION):
         before = old.metadata.annotation(key)
         after = new.metadata.annotation(key)
@@ -75,7 +79,7 @@ def _changed_annotations(new: Pod, old: Pod) -> Iterator[Refusal]:
             yield Refusal(cause, "delete the Pod and create it again")
 
 
-def _named_node(objects: Objects, name: str) -> Iterator[Refusal]:
+def _check_named_node(objects: Objects, name: str) -> Iterator[Refusal]:
     """Refuse a Pod that names a node without juneau, which would start it in the cluster network.
 
     Such a Pod gets no Binding, which `webhooks.placement` would check.
@@ -86,7 +90,7 @@ def _named_node(objects: Objects, name: str) -> Iterator[Refusal]:
         yield Refusal(cause, "wait until juneau runs there, or leave the field out", (Key("Node", name),))
 
 
-def _host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:
+def _refuse_host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:
     """Refuse each hostPort. CRI-O would forward it to the host that has the Pod's address in the cluster
     network.
     """
@@ -98,7 +102,9 @@ def _host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:
                 yield Refusal(cause, "leave it out; a VpcEndpoint opens a Service to other networks")
 
 
-def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installation) -> Iterator[Refusal]:
+def _check_pinned_address(
+    objects: Objects, new: Pod, subnet: Subnet, installation: Installation
+) -> Iterator[Refusal]:
     text = new.pinned_address
     cidr = subnet.spec.cidr
     where = f"annotation {ANNOTATION}address {text}"
@@ -118,7 +124,7 @@ def _address(objects: Objects, new: Pod, subnet: Subnet, installation: Installat
     if owner:
         yield Refusal(f"{where}: reserved in {subnet} for {owner}", another)
         return
-    other = _holder(objects, new, subnet)
+    other = _find_address_holder(objects, new, subnet)
     if other is not None:
         who = other if other.namespace in ("", new.namespace) else "a Pod of another namespace"
         yield Refusal(f"{where}: taken by {who}", _advice_for_replica(new, other) or another, (other.key,))
@@ -133,13 +139,13 @@ def _advice_for_replica(new: Pod, holder: Resource) -> str:
         return ""
     if any(each.uid == owner.uid for each in holder.owners):
         return f"only one Pod of {owner.kind} {owner.name} can have it: run one at a time, or leave it out"
-    if _deployment(new) and _deployment(new) == _deployment(holder):
+    if _deployment_name(new) and _deployment_name(new) == _deployment_name(holder):
         strategy = "strategy.type: Recreate, or maxSurge: 0 with maxUnavailable: 1"
-        return f"the old Pod must end first: give Deployment {_deployment(new)} {strategy}"
+        return f"the old Pod must end first: give Deployment {_deployment_name(new)} {strategy}"
     return ""
 
 
-def _deployment(pod: Pod) -> str:
+def _deployment_name(pod: Pod) -> str:
     """Return the name of the Pod's Deployment, which its ReplicaSet's name begins with; "" if it has none."""
     suffix = f"-{pod.metadata.labels.get('pod-template-hash')}"
     for owner in pod.owners:
@@ -148,7 +154,7 @@ def _deployment(pod: Pod) -> str:
     return ""
 
 
-def _holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:
+def _find_address_holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource | None:
     """Return the other object that has or will get the address that `new` requests, or None if it is free."""
     for pod in objects.pinned(subnet.name, new.pinned_address):
         if pod.key != new.key and not pod.is_deleted and not pod.releases_address:

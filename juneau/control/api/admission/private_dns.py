@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.control.api.admission.refusal_and_common_rules import Refusal, expressions
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, check_match_expressions
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.object_index import Objects
@@ -18,15 +18,17 @@ from juneau.control.api.resources import (
 from juneau.model.cluster import DEFAULT_VPC
 
 _MAX_NAME: Final = 253
-_OWN_DNS: Final = f"Pods of Vpc {DEFAULT_VPC} use the cluster's DNS server, which does not know private names"
+_NO_PRIVATE_DNS: Final = (
+    f"Pods of Vpc {DEFAULT_VPC} use the cluster's DNS server, which does not know private names"
+)
 
 
-def _reserved(installation: Installation) -> str:
+def _reserved_domains_message(installation: Installation) -> str:
     domains = ", ".join(dns_name_conflicts.reserved_domains(installation.domain))
     return f"names in {domains} belong to the cluster"
 
 
-def zone(
+def validate_zone(
     objects: Objects, new: DNSZone, old: DNSZone | None, installation: Installation
 ) -> Iterator[Refusal]:
     if old is not None:
@@ -34,17 +36,17 @@ def zone(
     vpc = new.spec.vpc
     domain = new.spec.domain
     if vpc == DEFAULT_VPC:
-        yield Refusal(f"spec.vpc: {_OWN_DNS}", "name another Vpc")
+        yield Refusal(f"spec.vpc: {_NO_PRIVATE_DNS}", "name another Vpc")
     if dns_name_conflicts.is_reserved(domain, installation.domain):
         hint = "choose another domain, such as shop.internal"
-        yield Refusal(f"spec.domain {domain}: {_reserved(installation)}", hint)
+        yield Refusal(f"spec.domain {domain}: {_reserved_domains_message(installation)}", hint)
     for other in objects.named(DNSZone, vpc, domain):
         if other.name != new.name:
             hint = f"add records to {other}, or choose another domain"
             yield Refusal(f"{other} has the domain {domain} in Vpc {vpc} already", hint, (other.key,))
 
 
-def record(
+def validate_record(
     objects: Objects, new: DNSRecord, old: DNSRecord | None, installation: Installation
 ) -> Iterator[Refusal]:
     for position, source in enumerate(new.spec.sources):
@@ -53,19 +55,19 @@ def record(
             cause = f"{where}: has {' and '.join(source.given) or 'no field'}, but needs exactly one field"
             yield Refusal(cause, "write each source as an item of its own")
         elif source.pod_selector:
-            yield from _selector(f"{where}.podSelector.selector", source.pod_selector)
+            yield from _check_pod_selector(f"{where}.podSelector.selector", source.pod_selector)
     if old is None:
-        yield from full_name(objects, new, installation)
-        yield from _same_name(objects, new)
+        yield from check_full_name(objects, new, installation)
+        yield from _check_name_is_unique(objects, new)
 
 
-def _selector(where: str, source: PodSource) -> Iterator[Refusal]:
+def _check_pod_selector(where: str, source: PodSource) -> Iterator[Refusal]:
     if source.selector.is_empty:
         yield Refusal(f"{where}: it would select all Pods", "add matchLabels or matchExpressions")
-    yield from expressions(where, source.selector)
+    yield from check_match_expressions(where, source.selector)
 
 
-def full_name(objects: Objects, new: DNSRecord, installation: Installation) -> Iterator[Refusal]:
+def check_full_name(objects: Objects, new: DNSRecord, installation: Installation) -> Iterator[Refusal]:
     """Refuse a record whose name, joined with the domain of its zone, is too long or reserved."""
     found = objects.get(DNSZone, new.spec.zone)
     if found is None:
@@ -77,17 +79,19 @@ def full_name(objects: Objects, new: DNSRecord, installation: Installation) -> I
         )
         yield Refusal(cause, "choose a shorter name", (found.key,))
     if dns_name_conflicts.is_reserved(name, installation.domain):
-        yield Refusal(f"{name}: {_reserved(installation)}", "choose another name", (found.key,))
+        yield Refusal(
+            f"{name}: {_reserved_domains_message(installation)}", "choose another name", (found.key,)
+        )
 
 
-def _same_name(objects: Objects, new: DNSRecord) -> Iterator[Refusal]:
+def _check_name_is_unique(objects: Objects, new: DNSRecord) -> Iterator[Refusal]:
     for other in objects.named(DNSRecord, new.spec.zone, new.spec.name):
         if other.name != new.name:
             cause = f"{other} has the name {new.spec.name} in DNSZone {new.spec.zone} already"
             yield Refusal(cause, f"add the sources to {other}", (other.key,))
 
 
-def endpoint(
+def check_endpoint_names(
     objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Refuse each added name in `spec.dnsNames` that another VpcEndpoint of the same Vpc has, or that is a
@@ -96,10 +100,11 @@ def endpoint(
     before = old.spec.dns_names if old else ()
     added = [name for name in new.spec.dns_names if name not in before]
     if added and new.spec.vpc == DEFAULT_VPC:
-        yield Refusal(f"spec.dnsNames: {_OWN_DNS}", "leave them out")
+        yield Refusal(f"spec.dnsNames: {_NO_PRIVATE_DNS}", "leave them out")
     for name in added:
         if name.startswith("*.") and dns_name_conflicts.is_reserved(name, installation.domain):
-            cause = f"spec.dnsNames: {name} would match nothing, because {_reserved(installation)}"
+            reason = _reserved_domains_message(installation)
+            cause = f"spec.dnsNames: {name} would match nothing, because {reason}"
             yield Refusal(cause, "list exact names, or choose another domain")
         for other in objects.named(VpcEndpoint, new.spec.vpc, name):
             if other.name != new.name:

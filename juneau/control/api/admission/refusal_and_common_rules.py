@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.control.api.graph.deletion_protection import helm_release, is_from_git, may_be_deleted_in_use
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.graph.references import targets
+from juneau.control.api.graph.references import referenced_keys
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -27,12 +27,12 @@ from juneau.control.api.resources.core import REVOKED
 from juneau.control.api.resources.meta import IMMUTABLE
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
-_ALWAYS: Final = (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET))
+_BOOTSTRAP_OBJECTS: Final = (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET))
 """The objects that the controller creates at its start. They are missing only just after installation, which
 must not block Pods.
 """
-_LISTED: Final = 10
-_REPORTED: Final = 20
+_MAX_SUGGESTIONS: Final = 10
+_MAX_REPORTED: Final = 20
 """The most refusals, or warnings, that are reported for one request."""
 
 
@@ -75,13 +75,13 @@ object of that kind. With None, a hint may suggest any existing one.
 """
 
 
-def first_of(refusals: Iterable[Refusal]) -> list[Refusal]:
-    """Return the first 20 (`_REPORTED`) refusals. If there are more, append one that says so. Rules are
+def truncate_refusals(refusals: Iterable[Refusal]) -> list[Refusal]:
+    """Return the first 20 (`_MAX_REPORTED`) refusals. If there are more, append one that says so. Rules are
     generators, so the rest are never computed.
     """
-    found = list(islice(refusals, _REPORTED + 1))
-    if len(found) > _REPORTED:
-        return [*found[:_REPORTED], Refusal("further problems are not listed")]
+    found = list(islice(refusals, _MAX_REPORTED + 1))
+    if len(found) > _MAX_REPORTED:
+        return [*found[:_MAX_REPORTED], Refusal("further problems are not listed")]
     return found
 
 
@@ -93,7 +93,7 @@ class Denied(ValueError):
         self.because = frozenset(key for refusal in refusals for key in refusal.because)
 
 
-def unusable(
+def check_references(
     objects: Objects, new: Resource, old: Resource | None, choices: Choices = None
 ) -> Iterator[tuple[Key, Refusal]]:
     """Yield the key of each object that `new` needs and that is missing or being deleted, with a refusal.
@@ -102,36 +102,41 @@ def unusable(
     that is being deleted is accepted if it owns `new`, or if `new` is namespaced and a deployment tool may
     have deleted the object while in use. `choices` limits the objects that a hint suggests instead.
     """
-    before = {key for _, key in targets(old)} if old else set()
-    needed = [(reference.field, key) for reference, key in targets(new) if reference.required]
+    before = {key for _, key in referenced_keys(old)} if old else set()
+    needed = [(reference.field, key) for reference, key in referenced_keys(new) if reference.required]
     subnet = objects.get(Subnet, new.subnet) if isinstance(new, Pod) and old is None else None
     if subnet is not None:
         vpc = Key("Vpc", subnet.spec.vpc)
         if objects.at(vpc) is None:
             needed.append((f"spec.vpc of {subnet}", vpc))
-        yield from _deleted_vpc(objects, new, subnet)
-        yield from _uninstalled(objects, subnet)
+        yield from _check_vpc_not_deleted(objects, new, subnet)
+        yield from _check_subnet_not_uninstalled(objects, subnet)
     for field, key in needed:
         if new.namespaced and key.name == REVOKED and _is_revoked(objects, new.namespace):
             continue  # the rules of tenancy name the cause
-        if key in before or key in _ALWAYS or _still_serves(objects.at(key), new):
+        if key in before or key in _BOOTSTRAP_OBJECTS or _is_usable_while_deleted(objects.at(key), new):
             continue
-        refusal = existing(objects, field, key, choices)
+        refusal = check_exists(objects, field, key, choices)
         if refusal:
             # A Pod's spec is immutable, so the mutation for its Subnet cannot be applied later.
             yield key, refusal._replace(waits=False) if isinstance(new, Pod) else refusal
 
 
-def _deleted_vpc(objects: Objects, pod: Resource, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
+def _check_vpc_not_deleted(objects: Objects, pod: Resource, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
     """Refuse a new Pod whose Subnet still exists, but whose Vpc is being deleted."""
     key = Key("Vpc", subnet.spec.vpc)
     vpc = objects.at(key)
-    if vpc is not None and vpc.is_deleted and not subnet.is_deleted and not _still_serves(vpc, pod):
+    if (
+        vpc is not None
+        and vpc.is_deleted
+        and not subnet.is_deleted
+        and not _is_usable_while_deleted(vpc, pod)
+    ):
         # The message does not name the Vpc, because it may be another tenant's.
         yield key, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", (key,))
 
 
-def _uninstalled(objects: Objects, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
+def _check_subnet_not_uninstalled(objects: Objects, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
     """Refuse a new Pod if Helm has deleted its Subnet, and all Pods there are ending.
 
     Helm adopts objects that are still being deleted. So the Pod belongs to the next release of that name, and
@@ -149,7 +154,7 @@ def _is_revoked(objects: Objects, namespace: str) -> bool:
     return found is not None and found.subnet == REVOKED
 
 
-def _still_serves(used: Resource | None, new: Resource) -> bool:
+def _is_usable_while_deleted(used: Resource | None, new: Resource) -> bool:
     """Return whether `used` is being deleted, and `new` may use it anyway.
 
     That is so if `used` owns `new`. It is also so if `new` is namespaced and a deployment tool may have
@@ -160,14 +165,16 @@ def _still_serves(used: Resource | None, new: Resource) -> bool:
     return new.is_owned_by(used) or (new.namespaced and may_be_deleted_in_use(used))
 
 
-def existing(objects: Objects, field: str, key: Key, choices: Choices = None) -> Refusal | None:
+def check_exists(objects: Objects, field: str, key: Key, choices: Choices = None) -> Refusal | None:
     """Return a refusal if the object that `field` names is missing or being deleted, and otherwise None."""
     found = objects.at(key)
     if found is None:
         keys = choices(key.kind) if choices else objects.keys(BY_KIND[key.kind])
-        names = heapq.nsmallest(_LISTED + 1, keys)
-        others = f", or name another: {', '.join(each.name for each in names[:_LISTED])}" if names else ""
-        if len(names) > _LISTED:
+        names = heapq.nsmallest(_MAX_SUGGESTIONS + 1, keys)
+        others = (
+            f", or name another: {', '.join(each.name for each in names[:_MAX_SUGGESTIONS])}" if names else ""
+        )
+        if len(names) > _MAX_SUGGESTIONS:
             others += ", …"
         cause = f"{field}: there is no {key}"
         return Refusal(cause, f"create it first{others}", (key,), waits=True, meanwhile=f"create it{others}")
@@ -178,7 +185,7 @@ def existing(objects: Objects, field: str, key: Key, choices: Choices = None) ->
     return None
 
 
-def unknown(new: Resource, old: Resource | None) -> Iterator[Refusal]:
+def check_unknown_keys(new: Resource, old: Resource | None) -> Iterator[Refusal]:
     """Refuse unknown annotations with juneau's prefix, because they would have no effect.
 
     Unknown labels are refused only on kinds whose labels juneau reads. On other kinds they may be meant for
@@ -201,7 +208,7 @@ def unknown(new: Resource, old: Resource | None) -> Iterator[Refusal]:
             yield Refusal(f"{what} {name}: unknown", hint)
 
 
-def expressions(where: str, selector: LabelSelector) -> Iterator[Refusal]:
+def check_match_expressions(where: str, selector: LabelSelector) -> Iterator[Refusal]:
     for each in selector.match_expressions:
         if not each.is_valid:
             verb = "has" if each.values else "needs"
@@ -209,18 +216,18 @@ def expressions(where: str, selector: LabelSelector) -> Iterator[Refusal]:
             yield Refusal(f"{where}: {each.key} {each.operator} {verb} values", hint)
 
 
-def changed(new: Any, old: Any) -> Iterator[Refusal]:
+def check_immutable_fields(new: Any, old: Any) -> Iterator[Refusal]:
     """Refuse changes of fields that are immutable."""
     for name, field in type(new.spec).model_fields.items():
         if IMMUTABLE in field.metadata and getattr(new.spec, name) != getattr(old.spec, name):
-            before = _text(getattr(old.spec, name))
-            after = _text(getattr(new.spec, name))
+            before = _format_value(getattr(old.spec, name))
+            after = _format_value(getattr(new.spec, name))
             cause = f"spec.{field.alias or name} cannot be changed from {before} to {after}"
-            if new.key in _ALWAYS:
+            if new.key in _BOOTSTRAP_OBJECTS:
                 yield Refusal(cause, f"write {before}, as the installation has")
             else:
                 yield Refusal(cause, f"create another {new.kind} instead")
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     return ", ".join(map(str, value)) if isinstance(value, tuple) else str(value)

@@ -16,7 +16,7 @@ from juneau.model.routers import NEVER_ROUTED
 from juneau.model.virtual_service_settings import InvalidSettings, read
 
 
-def routes(table: RouteTable) -> Iterator[Refusal]:
+def check_routes(table: RouteTable) -> Iterator[Refusal]:
     """Refuse the routes that could never have an effect."""
     for route in table.spec.routes:
         where = f"spec.routes: {route.dst}"
@@ -32,7 +32,7 @@ def routes(table: RouteTable) -> Iterator[Refusal]:
             yield Refusal(cause, "choose another range")
 
 
-def foreign_service(service: Service, vpc: str) -> Refusal:
+def wrong_vpc_refusal(service: Service, vpc: str) -> Refusal:
     return Refusal(
         f"{service} is not in Vpc {vpc}", f"give it the annotation {ANNOTATION}vpc, or name another"
     )
@@ -41,13 +41,13 @@ def foreign_service(service: Service, vpc: str) -> Refusal:
 def warnings(objects: Objects, new: Resource, installation: Installation) -> Iterator[Refusal]:
     """Warn of a route that leads to no router, and of a server in its range that nodes would dial."""
     if isinstance(new, RouteTable):
-        yield from _of_table(objects, new, installation)
+        yield from _route_table_warnings(objects, new, installation)
     elif isinstance(new, Vpc | Subnet):
         vpc = new.key if isinstance(new, Vpc) else Key("Vpc", new.spec.vpc)
         ranges = [cidr for table in objects.referring(RouteTable, vpc) for cidr in _router_ranges(table)]
         if isinstance(new, Subnet):
-            yield from _inside(ranges, new.spec.cidr, new)
-        yield from _servers_inside(new, ranges, installation)
+            yield from _warn_of_shadowed_routes(ranges, new.spec.cidr, new)
+        yield from _warn_of_servers_behind_router(new, ranges, installation)
     elif isinstance(new, Service) and not new.awaited_subnet:
         tables = objects.referring(RouteTable, new)
         if any(table.spec.vpc != new.vpc for table in tables):
@@ -56,7 +56,9 @@ def warnings(objects: Objects, new: Resource, installation: Installation) -> Ite
             yield Refusal(cause, f"check its annotation {ANNOTATION}vpc")
 
 
-def _of_table(objects: Objects, table: RouteTable, installation: Installation) -> Iterator[Refusal]:
+def _route_table_warnings(
+    objects: Objects, table: RouteTable, installation: Installation
+) -> Iterator[Refusal]:
     ranges = _router_ranges(table)
     if not ranges:
         return
@@ -64,7 +66,7 @@ def _of_table(objects: Objects, table: RouteTable, installation: Installation) -
     for named in filter(None, (route.via.router for route in table.spec.routes)):
         service = objects.get(Service, named.name, named.namespace)
         if service and service.vpc != table.spec.vpc and not service.awaited_subnet:
-            yield foreign_service(service, table.spec.vpc)
+            yield wrong_vpc_refusal(service, table.spec.vpc)
 
     vpc = objects.get(Vpc, table.spec.vpc)
     if vpc is None:
@@ -72,17 +74,19 @@ def _of_table(objects: Objects, table: RouteTable, installation: Installation) -
     for cidr in ranges:
         # The ranges of a Vpc are disjoint, so one that contains `cidr` is the only one that overlaps it.
         if own := next(iter(objects.ranges.overlapping(vpc.key, cidr)), None):
-            yield from _inside([cidr], own.cidr, own.owner)
+            yield from _warn_of_shadowed_routes([cidr], own.cidr, own.owner)
     if has_service_routing(vpc.spec):
         for cidr in installation.service_cidrs:
-            yield from _inside(ranges, cidr, "the route to Services")
+            yield from _warn_of_shadowed_routes(ranges, cidr, "the route to Services")
 
-    yield from _servers_inside(vpc, ranges, installation)
+    yield from _warn_of_servers_behind_router(vpc, ranges, installation)
     for subnet in objects.referring(Subnet, vpc):
-        yield from _servers_inside(subnet, ranges, installation)
+        yield from _warn_of_servers_behind_router(subnet, ranges, installation)
 
 
-def _inside(ranges: Sequence[IPv4Network], taken: IPv4Network, owner: object) -> Iterator[Refusal]:
+def _warn_of_shadowed_routes(
+    ranges: Sequence[IPv4Network], taken: IPv4Network, owner: object
+) -> Iterator[Refusal]:
     for cidr in ranges:
         if cidr.subnet_of(taken):
             yield Refusal(
@@ -95,18 +99,20 @@ def _router_ranges(table: RouteTable) -> list[IPv4Network]:
     return [route.dst for route in table.spec.routes if route.via.type == "router"]
 
 
-def _servers_inside(
+def _warn_of_servers_behind_router(
     owner: Vpc | Subnet, ranges: Sequence[IPv4Network], installation: Installation
 ) -> Iterator[Refusal]:
     if not ranges:
         return
-    for field, address in _named_addresses(owner, installation):
+    for field, address in _configured_server_addresses(owner, installation):
         if any(address in cidr for cidr in ranges):
             cause = f"{field} of {owner}: nodes dial {address} in their own network, not through the router"
             yield Refusal(cause, "name a server that nodes reach, or let Pods ask this one directly")
 
 
-def _named_addresses(owner: Vpc | Subnet, installation: Installation) -> Iterator[tuple[str, IPv4Address]]:
+def _configured_server_addresses(
+    owner: Vpc | Subnet, installation: Installation
+) -> Iterator[tuple[str, IPv4Address]]:
     """Yield the field and the address of each server in the owner's own settings of services."""
     for service in installation.services:
         given = owner.spec.virtual_services.get(service.name)

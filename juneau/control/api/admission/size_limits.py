@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from pydantic import BaseModel
 
-from juneau.control.api.admission.network_policy_limits import within_limits
+from juneau.control.api.admission.network_policy_limits import check_policy_limits
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
@@ -59,37 +59,37 @@ class ExceededLimit(NamedTuple):
 # The lists of one object
 
 
-def growth(objects: Objects, new: Document, old: Document | None) -> Iterator[Refusal]:
+def check_growth(objects: Objects, new: Document, old: Document | None) -> Iterator[Refusal]:
     """Yield a refusal for the first limit that `new` exceeds by more than `old` did."""
-    for found in excess(objects, new, old):
+    for found in exceeded_limits(objects, new, old):
         if old is None or not is_limited(objects, old, old):
             entries_before = 0
         else:
-            entries_before = count(found.limit, old).entries
+            entries_before = count_entries(found.limit, old).entries
         if found.entries > entries_before:
             yield Refusal(str(found), found.limit.hint)
             return
 
 
-def excess(objects: Objects, new: Document, old: Document | None) -> Iterator[ExceededLimit]:
+def exceeded_limits(objects: Objects, new: Document, old: Document | None) -> Iterator[ExceededLimit]:
     """Yield the limits that `new` exceeds. `old` is its previous version, which only helps to decide whether
     limits apply. To check a stored object, pass it as both `new` and `old`.
     """
-    limits = _LIMITS_OF.get(_text(new, "kind"), ())
+    limits = _LIMITS_OF.get(_get_text(new, "kind"), ())
     if not limits or not is_limited(objects, new, old):
         return
     for limit in limits:
-        found = count(limit, new)
+        found = count_entries(limit, new)
         if found.entries > limit.most:
             yield found
 
 
-def count(limit: Limit, document: Document) -> ExceededLimit:
+def count_entries(limit: Limit, document: Document) -> ExceededLimit:
     """Return how many entries of `document` count against `limit`, and in which fields. The number is the sum
     of the lists' lengths or, for a limit on each list, the greatest length. It need not exceed the limit.
     """
     total = max if limit.per_list else sum
-    counts = {field: total([0, *_lengths(document, field)]) for field in limit.fields}
+    counts = {field: total([0, *_lengths_at(document, field)]) for field in limit.fields}
     least = limit.most if limit.per_list else 0
     return ExceededLimit(
         limit, tuple(field for field, n in counts.items() if n > least), total(counts.values())
@@ -102,22 +102,24 @@ def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
     They do not apply to Vpc and Subnet `default`, to Pods and unshared Services of the cluster network, or to
     the NetworkPolicies of a namespace that has neither a label for another Subnet nor a NetworkInterface.
     """
-    metadata = _field(new, "metadata")
-    name = _text(metadata, "name")
-    namespace = _text(metadata, "namespace") or DEFAULT_NAMESPACE
+    metadata = _get_field(new, "metadata")
+    name = _get_text(metadata, "name")
+    namespace = _get_text(metadata, "namespace") or DEFAULT_NAMESPACE
     found = objects.get(Namespace, namespace)
     home = found.subnet if found else ""
-    match _text(new, "kind"):
+    match _get_text(new, "kind"):
         case "Pod":
-            subnet = _annotation(new, "subnet")
+            subnet = _get_annotation(new, "subnet")
             if not subnet:
-                subnet = home if old is None else _annotation(old, "subnet")
-            return subnet not in ("", DEFAULT_SUBNET) and not _field(_field(new, "spec"), "hostNetwork")
+                subnet = home if old is None else _get_annotation(old, "subnet")
+            return subnet not in ("", DEFAULT_SUBNET) and not _get_field(
+                _get_field(new, "spec"), "hostNetwork"
+            )
         case "Service":
-            vpc = _annotation(new, "vpc")
+            vpc = _get_annotation(new, "vpc")
             if not vpc and home:
-                vpc = home if old is None else _annotation(old, "vpc")
-            return vpc not in ("", DEFAULT_VPC) or policy.is_shared(_annotation(new, "shared-service"))
+                vpc = home if old is None else _get_annotation(old, "vpc")
+            return vpc not in ("", DEFAULT_VPC) or policy.is_shared(_get_annotation(new, "shared-service"))
         case "NetworkPolicy":
             return home not in ("", DEFAULT_SUBNET) or objects.has_inside(NetworkInterface, namespace)
         case "Vpc" | "Subnet":
@@ -125,27 +127,27 @@ def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
     return True
 
 
-def _lengths(document: Document, path: str) -> list[int]:
+def _lengths_at(document: Document, path: str) -> list[int]:
     """Return the length of each list or map at `path`, a dotted JSON path such as `spec.ports`.
 
     In a path, `[]` selects each item of a list, and `**` counts the values at any depth. The path `annotation
     NAME` counts the comma-separated entries of that annotation.
     """
     if path.startswith(_ANNOTATION):
-        text = _annotation(document, path.removeprefix(_ANNOTATION))
+        text = _get_annotation(document, path.removeprefix(_ANNOTATION))
         return [text.count(",") + 1] if text else []
     found: list[Any] = [document]
     for step in path.split("."):
         if step == "**":
-            return list(map(_values_in, found))
-        values = (_field(each, step.removesuffix("[]")) for each in found)
+            return list(map(_count_nested_values, found))
+        values = (_get_field(each, step.removesuffix("[]")) for each in found)
         found = [value for value in values if value]
         if step.endswith("[]"):
             found = [item for each in found if isinstance(each, list | tuple) for item in each]
     return [len(each) for each in found if isinstance(each, list | tuple | dict)]
 
 
-def _values_in(value: object) -> int:
+def _count_nested_values(value: object) -> int:
     """Count the items of lists and the values of maps, at any depth."""
     total = 0
     level = [value]
@@ -160,50 +162,50 @@ def _values_in(value: object) -> int:
     return total
 
 
-def _field(parent: object, name: str) -> Any:
+def _get_field(parent: object, name: str) -> Any:
     if isinstance(parent, dict):
         return parent.get(name)
-    return getattr(parent, _attributes(type(parent))[name]) if isinstance(parent, BaseModel) else None
+    return getattr(parent, _python_names(type(parent))[name]) if isinstance(parent, BaseModel) else None
 
 
 @cache
-def _attributes(model: type[BaseModel]) -> dict[str, str]:
+def _python_names(model: type[BaseModel]) -> dict[str, str]:
     """Return the Python names of the fields, by their names in JSON."""
     return {field.alias or name: name for name, field in model.model_fields.items()}
 
 
-def _text(parent: object, name: str) -> str:
-    found = _field(parent, name)
+def _get_text(parent: object, name: str) -> str:
+    found = _get_field(parent, name)
     return found if isinstance(found, str) else ""
 
 
-def _annotation(document: Document, key: str) -> str:
-    return _text(_field(_field(document, "metadata"), "annotations"), ANNOTATION + key)
+def _get_annotation(document: Document, key: str) -> str:
+    return _get_text(_get_field(_get_field(document, "metadata"), "annotations"), ANNOTATION + key)
 
 
 # The objects of one Vpc or namespace
 
 
-def quotas(objects: Objects, new: Resource, old: Resource | None) -> Iterator[Refusal]:
+def check_quotas(objects: Objects, new: Resource, old: Resource | None) -> Iterator[Refusal]:
     match new:
         case NetworkPolicy() if is_limited(objects, new, old):
-            yield from within_limits(objects, new, old if isinstance(old, NetworkPolicy) else None)
+            yield from check_policy_limits(objects, new, old if isinstance(old, NetworkPolicy) else None)
         case DNSRecord() if old is None:
-            yield from _siblings(objects, new, Key("DNSZone", new.spec.zone))
+            yield from _check_quota_per_parent(objects, new, Key("DNSZone", new.spec.zone))
         case DNSZone() | TransitGatewayAttachment() if old is None:
-            yield from _siblings(objects, new, Key("Vpc", new.spec.vpc))
+            yield from _check_quota_per_parent(objects, new, Key("Vpc", new.spec.vpc))
     if isinstance(new, Subnet | RouteTable | TransitGatewayAttachment):
-        yield from _routes(objects, new, old)
+        yield from _check_route_quotas(objects, new, old)
 
 
-def _siblings(objects: Objects, new: Resource, parent: Key) -> Iterator[Refusal]:
+def _check_quota_per_parent(objects: Objects, new: Resource, parent: Key) -> Iterator[Refusal]:
     (most,) = (each.most for each in QUOTAS if (each.kind, each.parent) == (new.kind, parent.kind))
     found = objects.count_referring(type(new), parent)
     if found >= most:
         yield Refusal(f"{parent} would have {found + 1} {new.kind}s, allowed {most}", "delete one")
 
 
-def _routes(
+def _check_route_quotas(
     objects: Objects, new: Subnet | RouteTable | TransitGatewayAttachment, old: Resource | None
 ) -> Iterator[Refusal]:
     """Refuse a change that gives a Vpc too many routes, in its RouteTables or in those of TransitGateways.

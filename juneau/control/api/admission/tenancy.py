@@ -18,7 +18,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from juneau.control.api.admission import caller_addresses
-from juneau.control.api.admission.refusal_and_common_rules import Refusal, expressions
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, check_match_expressions
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
@@ -42,7 +42,7 @@ _LABEL: Final = f"{ANNOTATION}subnet"
 # The rules
 
 
-def into_vpc(
+def check_vpc_access(
     objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy, *, called: str = ""
 ) -> Refusal | None:
     """Return why `namespace` may not use the Vpc `name`, or None if it may. Another rule reports a missing
@@ -52,7 +52,7 @@ def into_vpc(
     namespace's own. Pass `called` if the tenant has not written the Vpc's name, and so must not learn it.
     """
     if namespace.subnet == REVOKED:
-        return _revoked(namespace)
+        return _revoked_refusal(namespace)
     home = namespace.subnet if namespace.is_confined else ""
     if name == DEFAULT_VPC:
         if not (tenancy.strict and home):
@@ -68,7 +68,7 @@ def into_vpc(
     is_own = subnet is not None and subnet.spec.vpc == name
     what = called if called and not is_own else str(vpc)
     if not is_open or not tenancy.strict or is_own:
-        return _not_selected(namespace, vpc, what, what)
+        return _check_allowed_namespaces(namespace, vpc, what, what)
     because = [namespace.key, vpc.key]
     if home:
         because.append(Key("Subnet", home))
@@ -77,7 +77,7 @@ def into_vpc(
     return Refusal(f"{namespace} may not use {what}", hint, tuple(because), waits=waits)
 
 
-def into_subnet(
+def check_subnet_access(
     objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy, *, called: str = ""
 ) -> Refusal | None:
     """Return why Pods of `namespace` may not be in the Subnet `name`, or None if they may.
@@ -86,24 +86,26 @@ def into_subnet(
     tenant has not written the Subnet's name, and so must not learn it.
     """
     if name == DEFAULT_SUBNET or namespace.subnet == REVOKED:
-        return into_vpc(objects, namespace, DEFAULT_VPC, tenancy)
+        return check_vpc_access(objects, namespace, DEFAULT_VPC, tenancy)
     subnet = objects.get(Subnet, name)
     if subnet is None:
         return None
     vpc = subnet.spec.vpc
     short = called or str(subnet)
     is_written = vpc == name and not called
-    refusal = into_vpc(objects, namespace, vpc, tenancy, called="" if is_written else f"the Vpc of {short}")
-    return refusal or _not_selected(namespace, subnet, called or f"{subnet} of Vpc {vpc}", short)
+    refusal = check_vpc_access(
+        objects, namespace, vpc, tenancy, called="" if is_written else f"the Vpc of {short}"
+    )
+    return refusal or _check_allowed_namespaces(namespace, subnet, called or f"{subnet} of Vpc {vpc}", short)
 
 
-def own_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: Tenancy) -> Iterator[Key]:
+def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: Tenancy) -> Iterator[Key]:
     """Yield the keys of the Vpc or of the Subnets, depending on `kind`, that the namespace may use.
 
     Only the Vpc of the Subnet in the namespace's label is considered.
     """
     home = objects.get(Subnet, namespace.subnet)
-    if home is None or into_vpc(objects, namespace, home.spec.vpc, tenancy):
+    if home is None or check_vpc_access(objects, namespace, home.spec.vpc, tenancy):
         return
     vpc = Key("Vpc", home.spec.vpc)
     if kind == "Vpc" and objects.at(vpc):
@@ -115,12 +117,12 @@ def own_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: Ten
                 yield each.key
 
 
-def _revoked(namespace: Namespace) -> Refusal:
+def _revoked_refusal(namespace: Namespace) -> Refusal:
     cause = f"{namespace} may not use any Vpc, because its label {_LABEL} is {REVOKED}"
     return Refusal(cause, "an operator can set it to the name of a Subnet", (namespace.key,))
 
 
-def lost_label(new: Namespace, old: Namespace | None) -> Refusal | None:
+def check_label_not_lost(new: Namespace, old: Namespace | None) -> Refusal | None:
     """Return a refusal if this change takes the label `subnet` from a namespace that it confined to a Subnet
     other than `default`, or newly sets that label to "". Otherwise return None.
 
@@ -136,7 +138,9 @@ def lost_label(new: Namespace, old: Namespace | None) -> Refusal | None:
     return Refusal(cause, hint)
 
 
-def _not_selected(namespace: Namespace, place: Vpc | Subnet, what: str, short: str) -> Refusal | None:
+def _check_allowed_namespaces(
+    namespace: Namespace, place: Vpc | Subnet, what: str, short: str
+) -> Refusal | None:
     """Return a refusal if the selector of `place` excludes the namespace, and otherwise None.
 
     The cause names the place as `what`, and the hint names it as `short`.
@@ -157,14 +161,16 @@ def namespace_of(objects: Objects, resource: Resource) -> Namespace:
     return found or Namespace.model_validate({"metadata": {"name": resource.namespace}})
 
 
-def of_service(objects: Objects, service: Service, tenancy: Tenancy) -> Refusal | None:
+def check_service_access(objects: Objects, service: Service, tenancy: Tenancy) -> Refusal | None:
     """Return why a Service may not be in the Vpc that it names, or None if it may."""
     if service.is_api_server and service.vpc == DEFAULT_VPC:
         return None
-    return into_vpc(objects, namespace_of(objects, service), service.vpc, tenancy)
+    return check_vpc_access(objects, namespace_of(objects, service), service.vpc, tenancy)
 
 
-def of_backend(objects: Objects, service: Service, backend: Endpoint, tenancy: Tenancy) -> Refusal | None:
+def check_backend_access(
+    objects: Objects, service: Service, backend: Endpoint, tenancy: Tenancy
+) -> Refusal | None:
     """Return a refusal if `backend`, an entry of the Service's EndpointSlices, has its address in a Subnet of
     the Service's Vpc that the Service's namespace may not use. Otherwise return None.
 
@@ -182,7 +188,9 @@ def of_backend(objects: Objects, service: Service, backend: Endpoint, tenancy: T
     for found in objects.ranges.overlapping(Key("Vpc", service.vpc), address):
         if not found.is_pool:
             home = namespace_of(objects, service)
-            return into_subnet(objects, home, found.owner.name, tenancy, called="the Subnet of this address")
+            return check_subnet_access(
+                objects, home, found.owner.name, tenancy, called="the Subnet of this address"
+            )
     return None
 
 
@@ -191,7 +199,7 @@ def is_restricted(vpc: Vpc, tenancy: Tenancy) -> bool:
     return tenancy.strict if selector is None else not selector.is_empty
 
 
-def services_concerned(objects: Objects, changed: Resource, tenancy: Tenancy) -> Iterator[Service]:
+def services_affected_by(objects: Objects, changed: Resource, tenancy: Tenancy) -> Iterator[Service]:
     """Yield the Services whose access, or whose backends' access, may be different after a change of
     `changed`.
     """
@@ -209,7 +217,7 @@ def services_concerned(objects: Objects, changed: Resource, tenancy: Tenancy) ->
 # Admission
 
 
-def namespace(
+def validate_namespace(
     objects: Objects, new: Namespace, old: Namespace | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Refuse a new value of the label `subnet` that names a Subnet which the namespace may not use. With
@@ -218,17 +226,17 @@ def namespace(
     Other labels may change even if no selector matches afterwards, because that is how an operator revokes
     access.
     """
-    lost = lost_label(new, old) if installation.tenancy.strict else None
+    lost = check_label_not_lost(new, old) if installation.tenancy.strict else None
     if lost:
         yield lost
     old_subnet = old.subnet if old else ""
     if new.subnet not in ("", REVOKED, old_subnet):
-        refusal = into_subnet(objects, new, new.subnet, installation.tenancy)
+        refusal = check_subnet_access(objects, new, new.subnet, installation.tenancy)
         if refusal:
             yield refusal
 
 
-def service(
+def validate_service(
     objects: Objects, new: Service, old: Service | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Refuse a Service that is created in, moved to or newly shared from a Vpc that its namespace may not
@@ -237,20 +245,20 @@ def service(
 
     A Service whose namespace has lost access may still be updated in other ways.
     """
-    yield from caller_addresses.of_service(new, old)
+    yield from caller_addresses.check_service(new, old)
     was_shared_alike = old is not None and old.shared and old.allowed_consumers == new.allowed_consumers
     is_shared_anew = new.shared and not was_shared_alike
     if old is None or old.vpc != new.vpc or is_shared_anew:
-        refusal = of_service(objects, new, installation.tenancy)
+        refusal = check_service_access(objects, new, installation.tenancy)
         if refusal:
             yield refusal
 
 
-def selector(new: Vpc | Subnet) -> Iterator[Refusal]:
+def check_namespace_selector(new: Vpc | Subnet) -> Iterator[Refusal]:
     found = new.spec.allowed_namespaces
     if found is None:
         return
     if new.name in (DEFAULT_VPC, DEFAULT_SUBNET):
         hint = "with the chart's tenancy.strict, namespaces that name a Subnet cannot use it"
         yield Refusal(f"{_FIELD}: the cluster network takes no selector", hint)
-    yield from expressions(_FIELD, found)
+    yield from check_match_expressions(_FIELD, found)

@@ -14,7 +14,7 @@ from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC
 
 
-def problems(
+def find_problems(
     objects: Objects,
     service: Service,
     installation: Installation,
@@ -28,7 +28,7 @@ def problems(
     vpc = objects.get(Vpc, service.vpc)
     if vpc is None or (vpc.name == DEFAULT_VPC and not service.shared):
         return
-    refusal = tenancy.of_service(objects, service, installation.tenancy)
+    refusal = tenancy.check_service_access(objects, service, installation.tenancy)
     if refusal:
         yield "NamespaceNotAllowed", refusal
         return
@@ -42,7 +42,7 @@ def problems(
     if slices is None:
         slices = objects.referring(EndpointSlice, service)
     for backend in (each for found in slices for each in found.endpoints or ()):
-        refusal = tenancy.of_backend(objects, service, backend, installation.tenancy)
+        refusal = tenancy.check_backend_access(objects, service, backend, installation.tenancy)
         if refusal:
             cause = f"{backend.addresses[0]} of its EndpointSlices is left out: {refusal.cause}"
             yield "AddressNotAllowed", refusal._replace(cause=cause)

@@ -16,12 +16,12 @@ from juneau.model.virtual_service_settings import InvalidSettings, ServiceSettin
 _FIELD = "spec.virtualServices"
 
 
-def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
     removed = old.spec.virtual_services.keys() - new.spec.virtual_services.keys() if old else set()
-    services = _by_name(installation)
-    changed = dict(_changed(new, old)) | {name: {} for name in removed & services.keys()}
+    services = _services_by_name(installation)
+    changed = dict(_changed_settings(new, old)) | {name: {} for name in removed & services.keys()}
     for name, given in changed.items():
-        refusals = list(_review(new, name, installation, given))
+        refusals = list(_check_service_settings(new, name, installation, given))
         if refusals:
             yield from refusals
             continue
@@ -31,27 +31,27 @@ def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installati
             own = subnet.spec.virtual_services.get(name)
             if own:
                 own = own | {key: [] for key in long_lists(model, own)}  # checked when they were written
-                for refusal in _review(new, name, installation, given, own):
+                for refusal in _check_service_settings(new, name, installation, given, own):
                     yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, (subnet.key,))
 
 
-def of_subnet(
+def check_subnet(
     objects: Objects, new: Subnet, old: Subnet | None, installation: Installation
 ) -> Iterator[Refusal]:
     vpc = objects.get(Vpc, new.spec.vpc)
-    services = _by_name(installation)
-    for name, given in _changed(new, old):
+    services = _services_by_name(installation)
+    for name, given in _changed_settings(new, old):
         inherited = vpc.spec.virtual_services.get(name, {}) if vpc else {}
-        for refusal in _review(new, name, installation, inherited, given):
+        for refusal in _check_service_settings(new, name, installation, inherited, given):
             may_be_completed = vpc is None and name in services
             yield refusal._replace(because=(Key("Vpc", new.spec.vpc),), waits=may_be_completed)
 
 
-def _by_name(installation: Installation) -> Mapping[str, InstalledService]:
+def _services_by_name(installation: Installation) -> Mapping[str, InstalledService]:
     return {service.name: service for service in installation.services}
 
 
-def _changed(new: Vpc | Subnet, old: Vpc | Subnet | None) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _changed_settings(new: Vpc | Subnet, old: Vpc | Subnet | None) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield the name and the settings of each service whose settings are new or changed.
 
     Only these are validated, because settings for an earlier version of a service must not prevent other
@@ -61,10 +61,10 @@ def _changed(new: Vpc | Subnet, old: Vpc | Subnet | None) -> Iterator[tuple[str,
     return ((name, given) for name, given in new.spec.virtual_services.items() if before.get(name) != given)
 
 
-def _review(
+def _check_service_settings(
     new: Vpc | Subnet, name: str, installation: Installation, *levels: Mapping[str, Any]
 ) -> Iterator[Refusal]:
-    services = _by_name(installation)
+    services = _services_by_name(installation)
     if name not in services:
         hint = did_you_mean(name, sorted(services))
         if installation.missing_service_hint:

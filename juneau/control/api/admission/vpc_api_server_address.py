@@ -16,7 +16,7 @@ from juneau.model.policy import API_SERVER
 SERVICE: Final = Key("Service", API_SERVER[1], API_SERVER[0])
 
 
-def address(objects: Objects, installation: Installation) -> IPv4Address:
+def api_server_address(objects: Objects, installation: Installation) -> IPv4Address:
     """Return the API server's ClusterIP, which is in its certificate.
 
     If its Service is unknown, return the first host address of the Service CIDR, such as 10.96.0.1.
@@ -27,26 +27,31 @@ def address(objects: Objects, installation: Installation) -> IPv4Address:
     return installation.service_cidr[1]
 
 
-def hidden(objects: Objects, vpc: Vpc, installation: Installation) -> Iterator[Refusal]:
-    """Yield a refusal if a Subnet or endpoint pool of the Vpc contains the API server's ClusterIP."""
-    at = address(objects, installation)
-    for found in objects.ranges.overlapping(vpc.key, IPv4Network(at)):
-        cause = f"spec.apiServer: {found} has the API server's address {at}"
-        yield Refusal(cause, "leave spec.apiServer out, or choose another range", (found.owner,))
+def find_api_server_conflict(objects: Objects, vpc: Vpc, installation: Installation) -> Refusal | None:
+    """Return a refusal if a Subnet or endpoint pool of the Vpc contains the API server's ClusterIP."""
+    return next(_check_cidrs_of_vpc(objects, vpc, installation), None)
 
 
-def of_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+def _check_cidrs_of_vpc(objects: Objects, vpc: Vpc, installation: Installation) -> Iterator[Refusal]:
+    """Refuse each Subnet or endpoint pool of the Vpc that contains the API server's ClusterIP."""
+    address = api_server_address(objects, installation)
+    for owned in objects.ranges.overlapping(vpc.key, IPv4Network(address)):
+        cause = f"spec.apiServer: {owned} has the API server's address {address}"
+        yield Refusal(cause, "leave spec.apiServer out, or choose another range", (owned.owner,))
+
+
+def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
     if not new.spec.api_server or (old and old.spec.api_server):
         return
     if new.name == DEFAULT_VPC:
         yield Refusal("spec.apiServer: the cluster network reaches it anyway", "leave it out")
     else:
-        yield from hidden(objects, new, installation)
+        yield from _check_cidrs_of_vpc(objects, new, installation)
 
 
-def of_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
+def check_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
     vpc = objects.get(Vpc, new.spec.vpc)
-    at = address(objects, installation)
+    at = api_server_address(objects, installation)
     if vpc is not None and vpc.spec.api_server and at in new.spec.cidr:
         cause = f"spec.cidr {new.spec.cidr} has the API server's address {at}"
         yield Refusal(cause, f"{vpc} has spec.apiServer; take a range such as 10.80.0.0/24", (vpc.key,))

@@ -21,7 +21,7 @@ def with_key_kept(new: Vpc, old: Vpc) -> Vpc:
     return new.with_metadata(annotations=annotations | annotation_of(old))
 
 
-def refusals(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator[Refusal]:
+def check_key_is_unique(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator[Refusal]:
     key = recorded_key(new)
     if old is not None or not key:
         return
@@ -34,7 +34,7 @@ def refusals(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator[Refusal]:
             yield Refusal(cause, "leave the annotation out", (other.key,))
 
 
-def warnings(given: Vpc, old: Vpc) -> Iterator[Refusal]:
+def warn_if_key_is_not_restored(given: Vpc, old: Vpc) -> Iterator[Refusal]:
     """Warn if a backup is applied over a Vpc that was created again. `given` is the Vpc before mutation."""
     key = recorded_key(given)
     if key and key != key_of(old):

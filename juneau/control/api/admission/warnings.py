@@ -22,12 +22,12 @@ from juneau.control.api.admission import (
     unserved_service_reasons,
     vpc_storage_keys,
 )
-from juneau.control.api.admission.refusal_and_common_rules import Refusal, existing
+from juneau.control.api.admission.refusal_and_common_rules import Refusal, check_exists
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of
-from juneau.control.api.conversion.network_policies import shortfalls
+from juneau.control.api.conversion.network_policies import unenforced_part_messages
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.manifest.allowlists import removals
+from juneau.control.api.manifest.allowlists import find_removed_allowlists
 from juneau.control.api.mutation import address_check, probe_finder
 from juneau.control.api.mutation.pod_subnet_and_dns import subnet_of
 from juneau.control.api.resources import (
@@ -47,10 +47,10 @@ from juneau.control.api.resources import (
 from juneau.control.api.resources.core import REVOKED
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
-_LISTED: Final = 3
+_MAX_LISTED_SERVICES: Final = 3
 
 
-def find(
+def find_warnings(
     objects: Objects, given: Resource, made: Resource, old: Resource | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Yield the warnings about an admitted change.
@@ -59,68 +59,74 @@ def find(
     """
     # Isolation that the change removes. A Subnet without a setting falls back to that of its Vpc.
     inherited = objects.get(Vpc, made.spec.vpc) if isinstance(made, Subnet) else None
-    yield from (Refusal(str(each)) for each in removals(made, old, inherited))
+    yield from (Refusal(str(each)) for each in find_removed_allowlists(made, old, inherited))
 
     # Features whose fields must agree between objects.
     if isinstance(made, NATGateway | Vpc | Subnet):
-        yield from nat_gateways.differing_lists(objects, made)
+        yield from nat_gateways.warn_of_differing_allowlists(objects, made)
         yield from egress_addresses.warnings(objects, made)
     if isinstance(made, Vpc):
-        yield from bandwidth.not_enforced(objects, made)
+        yield from bandwidth.warn_if_not_enforced(objects, made)
         yield from link_local_pools.warnings(made, old)
         yield from caller_addresses.vpc_warnings(objects, made, old)
     if isinstance(given, Vpc) and isinstance(old, Vpc):
-        yield from vpc_storage_keys.warnings(given, old)
+        yield from vpc_storage_keys.warn_if_key_is_not_restored(given, old)
     yield from routers.warnings(objects, made, installation)
     yield from routed_subnets.warnings(objects, made, old)
 
     # The rest by kind. What cannot change later gets its warning only at the creation.
     match given, made:
         case Pod(), Pod() if old is None:
-            yield from _label(made, "subnet", made.subnet)
-            yield from _pod(objects, given, made)
-            yield from _deleted_network(objects, made)
-            yield from copied_pod_warnings.traces(objects, given, made, installation)
-            yield from caller_addresses.of_backend(objects, made, "it is")
+            yield from _warn_of_ineffective_label(made, "subnet", made.subnet)
+            yield from _pod_warnings(objects, given, made)
+            yield from _warn_of_deleted_network(objects, made)
+            yield from copied_pod_warnings.warn_of_copied_settings(objects, given, made, installation)
+            yield from caller_addresses.backend_warnings(objects, made, "it is")
         case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(given, old):
             cause = f"init container {address_check.NAME} keeps its image"
             yield Refusal(cause, "new Pods get the one in the chart's value initImage")
         case Service(), Service():
-            yield from _service(objects, given, made, old, installation)
+            yield from _service_warnings(objects, given, made, old, installation)
         case _, ClusterNetworkPolicy():
             yield from map(Refusal, cluster_policy_of(made).shortfalls)
         case _, NetworkPolicy():
-            yield from map(Refusal, shortfalls(made))
-            yield from netpol_snat_warnings.unmatched_clients(objects, made)
+            yield from map(Refusal, unenforced_part_messages(made))
+            yield from netpol_snat_warnings.warn_of_unmatched_clients(objects, made)
         case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
-            yield from _namespace(objects, made)
+            yield from _namespace_warnings(objects, made)
         case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:
-            yield from cluster_cidrs.with_hosts(objects, "spec.cidr", made.spec.cidr, installation)
+            yield from cluster_cidrs.check_pod_and_node_overlap(
+                objects, "spec.cidr", made.spec.cidr, installation
+            )
         case _, NATGateway():
-            yield from nat_gateways.without_effect(made, installation)
-            yield from nat_gateways.untrusted_upstreams(objects, made)
+            yield from nat_gateways.warn_of_ineffective_cidrs(made, installation)
+            yield from nat_gateways.warn_of_untrusted_upstreams(objects, made)
         case _, Vpc() if made.name == DEFAULT_VPC and made.spec.endpoint_pool:
             for cidr in made.spec.endpoint_pool.cidrs:
-                yield from cluster_cidrs.with_hosts(objects, "endpoint pool", cidr, installation)
+                yield from cluster_cidrs.check_pod_and_node_overlap(
+                    objects, "endpoint pool", cidr, installation
+                )
 
 
-def _service(
+def _service_warnings(
     objects: Objects, given: Service, made: Service, old: Resource | None, installation: Installation
 ) -> Iterator[Refusal]:
-    yield from caller_addresses.warnings(objects, made)
-    yield from _label(made, "vpc", made.vpc)
-    yield from _label(made, "subnet", made.vpc, annotation="vpc")
+    yield from caller_addresses.service_warnings(objects, made)
+    yield from _warn_of_ineffective_label(made, "vpc", made.vpc)
+    yield from _warn_of_ineffective_label(made, "subnet", made.vpc, annotation="vpc")
     if isinstance(old, Service):
-        yield from _move(objects, given, made, old)
-    for _, problem in unserved_service_reasons.problems(objects, made, installation):
+        yield from _warn_of_omitted_vpc_annotation(objects, given, made, old)
+    for _, problem in unserved_service_reasons.find_problems(objects, made, installation):
         yield problem
-    closed_ports = node_port_and_ingress.closed(objects, made)
+    closed_ports = node_port_and_ingress.why_node_ports_are_closed(objects, made)
     if closed_ports:
         yield closed_ports
-    yield from node_port_and_ingress.ignored(made, objects.get(Vpc, made.vpc))
+    yield from node_port_and_ingress.warn_of_ignored_fields(made, objects.get(Vpc, made.vpc))
 
 
-def _label(made: Pod | Service, key: str, place: str, annotation: str = "") -> Iterator[Refusal]:
+def _warn_of_ineffective_label(
+    made: Pod | Service, key: str, place: str, annotation: str = ""
+) -> Iterator[Refusal]:
     """Warn if a Pod or Service has juneau's label `key`, which does not place it in a Subnet or Vpc.
 
     `place` is the name of the Subnet or Vpc that the object is in. `annotation` is the key of the annotation
@@ -135,7 +141,7 @@ def _label(made: Pod | Service, key: str, place: str, annotation: str = "") -> I
         yield Refusal(cause, f"write the annotation {ANNOTATION}{annotation or key}")
 
 
-def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
+def _pod_warnings(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
     subnet = subnet_of(objects, made)
     if subnet is None:
         return
@@ -153,8 +159,8 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
                 vpc = Key("Vpc", found.vpc)  # the Subnet may be another tenant's
                 cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {vpc}"
                 yield Refusal(cause, "leave host out to call the Pod itself, or use exec")
-    completed = _containers(made)
-    for name, container in _containers(given).items():
+    completed = _containers_by_name(made)
+    for name, container in _containers_by_name(given).items():
         own = {each.name for each in container.env}
         added = [each.name for each in completed.get(name, container).env if each.name not in own]
         if added and (container.model_extra or {}).get("envFrom"):
@@ -162,7 +168,7 @@ def _pod(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
             yield Refusal(cause, "to keep another value, name the variable in env")
 
 
-def _deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
+def _warn_of_deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
     subnet = subnet_of(objects, pod)
     if subnet is None:
         return
@@ -174,11 +180,13 @@ def _deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
             return
 
 
-def _containers(pod: Pod) -> dict[str, Container]:
+def _containers_by_name(pod: Pod) -> dict[str, Container]:
     return {each.name: each for each in (*pod.spec.init_containers, *pod.spec.containers)}
 
 
-def _move(objects: Objects, given: Service, made: Service, old: Service) -> Iterator[Refusal]:
+def _warn_of_omitted_vpc_annotation(
+    objects: Objects, given: Service, made: Service, old: Service
+) -> Iterator[Refusal]:
     """Warn if an update omits the Service's Vpc annotation, as a reapplied manifest does, and the Service
     thereby moves to the cluster network or stays in a Vpc other than that of its namespace.
     """
@@ -193,11 +201,11 @@ def _move(objects: Objects, given: Service, made: Service, old: Service) -> Iter
         yield Refusal(f"it stays in Vpc {old.vpc}, which is not that of its namespace", hint)
 
 
-def _namespace(objects: Objects, made: Namespace) -> Iterator[Refusal]:
+def _namespace_warnings(objects: Objects, made: Namespace) -> Iterator[Refusal]:
     if made.subnet == REVOKED:
         return
     key = Key("Subnet", made.subnet or DEFAULT_SUBNET)
-    missing = existing(objects, f"label {ANNOTATION}subnet", key) if key.name != DEFAULT_SUBNET else None
+    missing = check_exists(objects, f"label {ANNOTATION}subnet", key) if key.name != DEFAULT_SUBNET else None
     if missing:
         cause = f"{missing.cause}, so new Pods are refused until it is created"
         yield Refusal(cause, missing.hint, missing.because)
@@ -210,8 +218,8 @@ def _namespace(objects: Objects, made: Namespace) -> Iterator[Refusal]:
         # The Subnet may yet be created in the Vpc of the Services, unless that is the cluster network.
         left = [each.name for each in services if each.vpc == DEFAULT_VPC]
     if left:
-        names = ", ".join(left[:_LISTED])
-        if len(left) > _LISTED:
+        names = ", ".join(left[:_MAX_LISTED_SERVICES])
+        if len(left) > _MAX_LISTED_SERVICES:
             names += ", …"
         cause = f"its Services stay where they are, and will not reach new Pods in {key}: {names}"
         yield Refusal(cause, f"when you replace the Pods, give the Services the annotation {ANNOTATION}vpc")

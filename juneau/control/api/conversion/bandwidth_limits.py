@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from juneau.control.api.resources import Pod, Vpc
-from juneau.control.api.resources.quantities import quantity
+from juneau.control.api.resources.quantities import parse_quantity
 from juneau.model.bandwidth import POD_ANNOTATIONS, Bandwidth
 
 # Container runtimes accept the same range in a Pod's annotations.
@@ -26,7 +26,7 @@ def written_limits(resource: Vpc | Pod) -> dict[str, str]:
     return {direction: annotations[key] for direction, key in POD_ANNOTATIONS.items() if key in annotations}
 
 
-def summary(resource: Vpc | Pod) -> str:
+def describe_limits(resource: Vpc | Pod) -> str:
     """Return a text such as `ingress 1G, egress 100M`, or "" without limits."""
     return ", ".join(f"{direction} {text}" for direction, text in written_limits(resource).items())
 
@@ -39,13 +39,15 @@ def bandwidth_of(resource: Vpc | Pod) -> Bandwidth:
     """
     if_invalid = _MIN_BITS_PER_S if isinstance(resource, Vpc) else 0
     limits = written_limits(resource)
-    return Bandwidth(**{direction: _bits_per_s(text) or if_invalid for direction, text in limits.items()})
+    return Bandwidth(
+        **{direction: _parse_bits_per_s(text) or if_invalid for direction, text in limits.items()}
+    )
 
 
-def invalid_limits(resource: Vpc | Pod) -> Iterator[str]:
+def invalid_limit_messages(resource: Vpc | Pod) -> Iterator[str]:
     """Yield a message for each limit that is no quantity, or is out of range."""
     for direction, text in written_limits(resource).items():
-        if _bits_per_s(text) is not None:
+        if _parse_bits_per_s(text) is not None:
             continue
         if isinstance(resource, Vpc):
             yield f"spec.bandwidth.{direction}: {text[:64]!r} is not a valid limit"
@@ -53,9 +55,9 @@ def invalid_limits(resource: Vpc | Pod) -> Iterator[str]:
             yield f"annotation {POD_ANNOTATIONS[direction]}: {text[:64]!r} is not a valid limit"
 
 
-def _bits_per_s(text: str) -> int | None:
+def _parse_bits_per_s(text: str) -> int | None:
     try:
-        rate = math.ceil(quantity(text))
+        rate = math.ceil(parse_quantity(text))
     except ValueError:
         return None
     return rate if _MIN_BITS_PER_S <= rate <= _MAX_BITS_PER_S else None

@@ -44,12 +44,15 @@ the release.
 """
 REUSE_DELAY: Final = timedelta(days=1)
 
-_SIZE: Final = 1 << (32 - RANGE_PREFIX)
+_RANGE_SIZE: Final = 1 << (32 - RANGE_PREFIX)
 _BROADCAST: Final = IPv4Address("255.255.255.255")
 
 
 def is_lease(lease: AllocationLease) -> bool:
-    return lease.spec.pool_ref.name == POOL and _parsed(f"{lease.spec.value.ip}/{RANGE_PREFIX}") is not None
+    return (
+        lease.spec.pool_ref.name == POOL
+        and _parse_caller_range(f"{lease.spec.value.ip}/{RANGE_PREFIX}") is not None
+    )
 
 
 def range_in(lease: AllocationLease) -> IPv4Network:
@@ -64,14 +67,16 @@ def vpc_name(lease: AllocationLease) -> str:
 def new_lease(vpc: Vpc, cidr: IPv4Network) -> AllocationLease:
     value = AllocationValue(ip=str(cidr.network_address))
     metadata = ObjectMeta(name=generated_names.lease(POOL, value), annotations={f"{ANNOTATION}vpc": vpc.name})
-    claim = ClaimReference(name=_claim(vpc.name).name, uid=vpc.metadata.uid)
+    claim = ClaimReference(name=_placeholder_claim_key(vpc.name).name, uid=vpc.metadata.uid)
     spec = AllocationLeaseSpec(pool_ref=PoolReference(name=POOL), value=value, claim_ref=claim)
     return AllocationLease(metadata=metadata, spec=spec)
 
 
-def leases_named(objects: Objects, vpc: str) -> list[AllocationLease]:
+def leases_for_vpc_name(objects: Objects, vpc: str) -> list[AllocationLease]:
     """Return the leases of all Vpcs that have had this name."""
-    return [each for each in objects.referring(AllocationLease, _claim(vpc)) if is_lease(each)]
+    return [
+        each for each in objects.referring(AllocationLease, _placeholder_claim_key(vpc)) if is_lease(each)
+    ]
 
 
 def lease_at(objects: Objects, cidr: IPv4Network) -> AllocationLease | None:
@@ -85,14 +90,14 @@ def lease_of(objects: Objects, vpc: Vpc) -> AllocationLease | None:
     Among the leases made for a Vpc of this name, it is found by the range in the Vpc's status, or else by the
     Vpc's uid. A restored Vpc has a new uid and no status, so the last resort is the range in its annotation.
     """
-    leases = leases_named(objects, vpc.name)
+    leases = leases_for_vpc_name(objects, vpc.name)
     in_status = (each for each in leases if range_in(each) in vpc.status.caller_ranges)
     by_uid = (each for each in leases if each.spec.claim_ref.uid == vpc.metadata.uid)
-    by_record = (each for each in leases if range_in(each) == recorded(vpc))
+    by_record = (each for each in leases if range_in(each) == recorded_range(vpc))
     return next(in_status, None) or next(by_uid, None) or next(by_record, None)
 
 
-def record(vpc: Vpc, cidr: IPv4Network) -> str:
+def annotation_value(vpc: Vpc, cidr: IPv4Network) -> str:
     """Return the value of the annotation that records a Vpc's range for a restore, in the form `NAME=CIDR`.
 
     NAME is the Vpc's name, so that a copy under another name gets another range.
@@ -100,33 +105,35 @@ def record(vpc: Vpc, cidr: IPv4Network) -> str:
     return f"{vpc.name}={cidr}"
 
 
-def recorded(vpc: Vpc) -> IPv4Network | None:
+def recorded_range(vpc: Vpc) -> IPv4Network | None:
     """Return the range in the Vpc's annotation, or None if that is missing, invalid or from another Vpc."""
     name, _, cidr = vpc.metadata.annotation(ALLOCATED).partition("=")
-    return _parsed(cidr) if name == vpc.name else None
+    return _parse_caller_range(cidr) if name == vpc.name else None
 
 
-def earlier(vpc: Vpc) -> IPv4Network | None:
+def earlier_range(vpc: Vpc) -> IPv4Network | None:
     """Return the range in a Vpc's status, or else the one in its annotation, whether the Vpc holds the lease
     or not. Return None if neither names one.
     """
-    return next(iter(vpc.status.caller_ranges), None) or recorded(vpc)
+    return next(iter(vpc.status.caller_ranges), None) or recorded_range(vpc)
 
 
-def never_used(objects: Objects, installation: Installation, start: int) -> IPv4Network | None:
+def find_never_used_range(objects: Objects, installation: Installation, start: int) -> IPv4Network | None:
     """Return a usable range of `installation.caller_pool` that has no lease and that no Vpc's annotation
     records, or None if there is none.
 
     The search begins at the range with the index `start` in the pool, and wraps around.
     """
     reserved = {each.metadata.annotation(ALLOCATED).partition("=")[2] for each in objects.all(Vpc)}
-    for cidr in _ranges(installation, start):
+    for cidr in _usable_ranges(installation, start):
         if lease_at(objects, cidr) is None and str(cidr) not in reserved:
             return cidr
     return None
 
 
-def longest_released(objects: Objects, installation: Installation, now: datetime) -> AllocationLease | None:
+def find_longest_released_lease(
+    objects: Objects, installation: Installation, now: datetime
+) -> AllocationLease | None:
     """Return the lease that was released first, among those whose range is still usable and that no Vpc
     holds. Return None if none of them was released at least a day (`REUSE_DELAY`) before `now`.
     """
@@ -150,11 +157,11 @@ def is_held(objects: Objects, lease: AllocationLease) -> bool:
     return held is not None and held.name == lease.name
 
 
-def _ranges(installation: Installation, start: int) -> Iterator[IPv4Network]:
+def _usable_ranges(installation: Installation, start: int) -> Iterator[IPv4Network]:
     pool = installation.caller_pool
-    count = pool.num_addresses // _SIZE
+    count = pool.num_addresses // _RANGE_SIZE
     for position in range(start, start + count):
-        cidr = range_of(pool[position % count * _SIZE])
+        cidr = range_of(pool[position % count * _RANGE_SIZE])
         if _is_usable(cidr, installation):
             yield cidr
 
@@ -168,7 +175,7 @@ def _is_usable(cidr: IPv4Network, installation: Installation) -> bool:
     return in_pool and _BROADCAST not in cidr and not any(map(cidr.overlaps, taken))
 
 
-def _claim(vpc: str) -> Key:
+def _placeholder_claim_key(vpc: str) -> Key:
     """Return the AllocationClaim key, derived from the name `vpc`, that all leases of Vpcs with this name
     refer to. It serves only to find those leases in the index.
 
@@ -177,7 +184,7 @@ def _claim(vpc: str) -> Key:
     return Key(AllocationClaim.__name__, f"{POOL}-of-{blake2b(vpc.encode(), digest_size=16).hexdigest()}")
 
 
-def _parsed(text: str) -> IPv4Network | None:
+def _parse_caller_range(text: str) -> IPv4Network | None:
     """Return the CIDR in `text` if it can be a caller range, and otherwise None. Users can write any text.
 
     A caller range is a /20 within 240.0.0.0/4 that does not contain 255.255.255.255.

@@ -48,7 +48,7 @@ def cluster_policy_of(given: ClusterNetworkPolicy) -> ClusterPolicy:
     rules = list(reader.rules())
     try:
         tier = Tier(spec.tier)
-        subject = _selection(spec.subject)
+        subject = _convert_pod_selection(spec.subject)
     except (ValueError, _Unsupported):
         reader.shortfalls.append("the tier or subject is not supported, so its Deny rules apply to all Pods")
         tier = Tier.BASELINE if spec.tier == Tier.BASELINE else Tier.ADMIN
@@ -59,7 +59,7 @@ def cluster_policy_of(given: ClusterNetworkPolicy) -> ClusterPolicy:
     return ClusterPolicy(given.name, tier, spec.priority, subject, tuple(rules), tuple(reader.shortfalls))
 
 
-def names_of(given: ClusterNetworkPolicy) -> PolicyNames | None:
+def domain_name_rules_of(given: ClusterNetworkPolicy) -> PolicyNames | None:
     """Return the rules of a policy that allow egress to domain names, or None if it has none. The DNS service
     needs them to allow the addresses that those names resolve to.
     """
@@ -103,7 +103,9 @@ class _RuleReader:
         rule = ClusterRule(title, direction, Action(given.action))
         if given.protocols:
             rule = rule._replace(
-                ports=tuple(prefix for each in given.protocols for prefix in _ports(each, rule.action)),
+                ports=tuple(
+                    prefix for each in given.protocols for prefix in _protocol_prefixes(each, rule.action)
+                ),
                 port_names=tuple(filter(None, (each.destination_named_port for each in given.protocols))),
             )
         names: list[str] = []
@@ -113,11 +115,11 @@ class _RuleReader:
                     ranges = filter(None, map(range_of, cidrs))  # a Vpc has no IPv6
                     rule = rule._replace(networks=(*rule.networks, *(next(cut(*r, 32)) for r in ranges)))
                 case ClusterEgressPeer(nodes=PolicySelector() as nodes):
-                    rule = rule._replace(nodes=(*rule.nodes, _selector(nodes)))
+                    rule = rule._replace(nodes=(*rule.nodes, _convert_selector(nodes)))
                 case ClusterEgressPeer(domain_names=tuple(listed)):
                     names += listed
                 case _:
-                    rule = rule._replace(pods=(*rule.pods, _selection(peer)))
+                    rule = rule._replace(pods=(*rule.pods, _convert_pod_selection(peer)))
         return rule._replace(domain_names=self._name_rule(rule, given.name, names)) if names else rule
 
     def _name_rule(self, rule: ClusterRule, name: str, names: list[str]) -> NameRule:
@@ -133,25 +135,27 @@ class _RuleReader:
         identity = f"{self._policy.name} {name!r} {rule.ports}"
         self._name_rules[identity] += 1
         rule_id = policy_rule_id(f"{identity} {self._name_rules[identity]}")
-        return NameRule(rule_id, tuple(map(_pattern, names)))
+        return NameRule(rule_id, tuple(map(_domain_pattern, names)))
 
 
-def _pattern(name: str) -> str:
+def _domain_pattern(name: str) -> str:
     try:
         return parse_pattern(name)
     except ValueError:
         raise _Unsupported(f"the domain name {name!r}") from None
 
 
-def _selection(given: ClusterPods) -> PodSelection:
+def _convert_pod_selection(given: ClusterPods) -> PodSelection:
     if given.namespaces is not None:
-        return PodSelection(_selector(given.namespaces), EVERYTHING)
+        return PodSelection(_convert_selector(given.namespaces), EVERYTHING)
     if given.pods is None or given.pods.pod_selector is None:
         raise _Unsupported("a peer's type")
-    return PodSelection(_selector(given.pods.namespace_selector), _selector(given.pods.pod_selector))
+    return PodSelection(
+        _convert_selector(given.pods.namespace_selector), _convert_selector(given.pods.pod_selector)
+    )
 
 
-def _selector(given: PolicySelector) -> Selector:
+def _convert_selector(given: PolicySelector) -> Selector:
     """Convert a selector. Raise _Unsupported for an operator that is unknown, or that wrongly has or lacks
     values. The CRD does not reject those.
     """
@@ -161,11 +165,11 @@ def _selector(given: PolicySelector) -> Selector:
     return selector_of(given)
 
 
-def _ports(given: ClusterProtocol, action: Action) -> Iterator[Prefix]:
+def _protocol_prefixes(given: ClusterProtocol, action: Action) -> Iterator[Prefix]:
     if given.tcp:
-        yield from _numbers(Protocol.TCP, given.tcp)
+        yield from _port_prefixes(Protocol.TCP, given.tcp)
     elif given.udp:
-        yield from _numbers(Protocol.UDP, given.udp)
+        yield from _port_prefixes(Protocol.UDP, given.udp)
     elif not given.sctp and not given.destination_named_port:
         raise _Unsupported("a protocol")
     elif action is Action.DENY:  # BPF does not read the ports of SCTP, and a name may stand for one
@@ -175,7 +179,7 @@ def _ports(given: ClusterProtocol, action: Action) -> Iterator[Prefix]:
         yield from ((unknown_port(each), 32) for each in protocols)
 
 
-def _numbers(protocol: Protocol, given: ClusterTransport) -> Iterator[Prefix]:
+def _port_prefixes(protocol: Protocol, given: ClusterTransport) -> Iterator[Prefix]:
     port = given.destination_port
     if port is None:
         raise _Unsupported(f"{protocol.name} without destinationPort")

@@ -64,7 +64,7 @@ def older_endpoints(objects: Objects, endpoint: VpcEndpoint) -> dict[str, VpcEnd
     return found
 
 
-async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
+async def resolve_record(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
     """Return the addresses of a record in a zone of `vpc`, sorted. Pods, interfaces and VpcEndpoints that are
     not ready or are being deleted contribute none, nor do selected Pods of other Vpcs.
 
@@ -72,8 +72,10 @@ async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4A
     the record names is missing, invalid or in another Vpc. One such source invalidates the whole record, so
     that missing addresses do not go unnoticed.
     """
-    found = {address for source in record.spec.sources for address in _addresses(objects, source, vpc)}
-    async with aclosing(_of_pods(objects, record.pod_selectors, vpc)) as of_pods:
+    found = {
+        address for source in record.spec.sources for address in _named_source_addresses(objects, source, vpc)
+    }
+    async with aclosing(_selected_pod_addresses(objects, record.pod_selectors, vpc)) as of_pods:
         async for address in of_pods:
             found.add(address)
             if len(found) > MAX_ADDRESSES:  # to count them all, each new Pod would cost a pass over all
@@ -85,31 +87,33 @@ async def addresses(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4A
     return sorted(found)
 
 
-def _addresses(objects: Objects, source: RecordSource, vpc: str) -> Iterator[IPv4Address]:
+def _named_source_addresses(objects: Objects, source: RecordSource, vpc: str) -> Iterator[IPv4Address]:
     if source.ip:
         yield source.ip
     elif source.network_interface:
         key = Key("NetworkInterface", source.network_interface.name, source.network_interface.namespace)
         interface = objects.get(NetworkInterface, key.name, key.namespace)
         if interface is None:
-            raise _missing(key, "networkInterface")
+            raise _source_not_found_error(key, "networkInterface")
         subnet = objects.get(Subnet, interface.spec.subnet)
         if subnet is None:
             text = f"{key} is in Subnet {interface.spec.subnet}, which does not exist: create it"
             raise UnusableRecord("InvalidSource", text)
-        _check_vpc(key, subnet.spec.vpc, vpc)
-        yield from _of_interface(interface)
+        _require_zone_vpc(key, subnet.spec.vpc, vpc)
+        yield from _address_if_ready(interface)
     elif source.vpc_endpoint:
         endpoint = objects.get(VpcEndpoint, source.vpc_endpoint.name)
         if endpoint is None:
-            raise _missing(Key("VpcEndpoint", source.vpc_endpoint.name), "vpcEndpoint")
-        _check_vpc(endpoint.key, endpoint.spec.vpc, vpc)
+            raise _source_not_found_error(Key("VpcEndpoint", source.vpc_endpoint.name), "vpcEndpoint")
+        _require_zone_vpc(endpoint.key, endpoint.spec.vpc, vpc)
         is_usable = endpoint.status.is_true("AddressAllocated") and endpoint.status.is_true("ServiceAccepted")
         if is_usable and not endpoint.is_deleted:
-            yield _parsed(endpoint.key, endpoint.status.address)
+            yield _parse_status_address(endpoint.key, endpoint.status.address)
 
 
-async def _of_pods(objects: Objects, sources: list[PodSource], vpc: str) -> AsyncGenerator[IPv4Address, None]:
+async def _selected_pod_addresses(
+    objects: Objects, sources: list[PodSource], vpc: str
+) -> AsyncGenerator[IPv4Address, None]:
     for namespace in dict.fromkeys(source.namespace for source in sources):
         async for interface in paced(objects.inside(NetworkInterface, namespace)):
             reference = interface.spec.pod_ref
@@ -117,16 +121,16 @@ async def _of_pods(objects: Objects, sources: list[PodSource], vpc: str) -> Asyn
             pod = objects.get(Pod, reference.name, namespace) if subnet and subnet.spec.vpc == vpc else None
             is_present = pod is not None and pod.metadata.uid == reference.uid and not pod.is_deleted
             if pod and is_present and pod.is_ready and any(source.selects(pod) for source in sources):
-                for address in _of_interface(interface):
+                for address in _address_if_ready(interface):
                     yield address
 
 
-def _of_interface(interface: NetworkInterface) -> Iterator[IPv4Address]:
+def _address_if_ready(interface: NetworkInterface) -> Iterator[IPv4Address]:
     if interface.status.is_true("Ready") and not interface.is_deleted:
-        yield _parsed(interface.key, interface.status.address)
+        yield _parse_status_address(interface.key, interface.status.address)
 
 
-def _parsed(key: Key, address: str) -> IPv4Address:
+def _parse_status_address(key: Key, address: str) -> IPv4Address:
     try:
         return IPv4Address(address)
     except AddressValueError:
@@ -134,11 +138,11 @@ def _parsed(key: Key, address: str) -> IPv4Address:
         raise UnusableRecord("InvalidAddress", text) from None
 
 
-def _missing(key: Key, field: str) -> UnusableRecord:
+def _source_not_found_error(key: Key, field: str) -> UnusableRecord:
     return UnusableRecord("SourceNotFound", f"{key} does not exist: create it, or name another in {field}")
 
 
-def _check_vpc(key: Key, found: str, wanted: str) -> None:
+def _require_zone_vpc(key: Key, found: str, wanted: str) -> None:
     if found != wanted:
         text = f"{key} is in Vpc {found}, but the zone is in Vpc {wanted}: name another"
         raise UnusableRecord("SourceVpcMismatch", text)

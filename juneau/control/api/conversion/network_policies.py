@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from juneau.base.interruptible_work import Steps
-from juneau.control.api.conversion.network_policy_size import PolicySize, excess, rules_of, size_of
+from juneau.control.api.conversion.network_policy_size import PolicySize, exceeded_limits, rules_of, size_of
 from juneau.control.api.resources import NetworkPolicy
 from juneau.control.api.resources.network_interface import NamedPort
 from juneau.control.api.resources.network_policy import (
@@ -41,7 +41,7 @@ from juneau.model.netpol.semantics import (
 from juneau.model.policy import is_carried
 
 _OPERATORS: Final = ("In", "NotIn", "Exists", "DoesNotExist")
-_NEVER_SERVED: Final = ("selectors", "pairs")
+_HARD_LIMITS: Final = ("selectors", "pairs")
 """The names of the size limits above which a stored policy allows nothing: that on peers with selectors, and
 that on (peer, port) pairs. A policy that exceeds only other limits is still enforced, if it fits into the
 quotas.
@@ -52,13 +52,13 @@ octal.
 """
 
 
-def shortfalls(given: NetworkPolicy) -> Iterator[str]:
+def unenforced_part_messages(given: NetworkPolicy) -> Iterator[str]:
     """Yield a message if a policy has SCTP ports, which allow nothing, and one if it allows nothing at all,
     as when it is too large.
     """
     if any(port.protocol == "SCTP" for rule in rules_of(given) for port in rule.ports):
         yield "in a Subnet, a port with protocol SCTP allows nothing (only a rule without ports allows SCTP)"
-    problem = _Body(given).problem
+    problem = _LazyPolicyBody(given).problem
     if problem:
         yield problem
 
@@ -72,19 +72,19 @@ def policy_of(given: NetworkPolicy) -> Policy:
 
     # With an operator of a later Kubernetes, the policy isolates each Pod that it may mean.
     known = tuple(each for each in selector_of(spec.pod_selector).requirements if each.operator in _OPERATORS)
-    return Policy(given.namespace, given.name, Selector(known), directions, _Body(given))
+    return Policy(given.namespace, given.name, Selector(known), directions, _LazyPolicyBody(given))
 
 
 def have_same_spec(one: Policy, other: Policy) -> bool:
     """Return whether two converted policies were made from NetworkPolicies with equal specs. Both must come
     from `policy_of`.
     """
-    assert isinstance(one.body, _Body)
-    assert isinstance(other.body, _Body)
+    assert isinstance(one.body, _LazyPolicyBody)
+    assert isinstance(other.body, _LazyPolicyBody)
     return one.body.spec == other.body.spec
 
 
-def member_of(
+def make_policy_pod(
     namespace: str,
     address: IPv4Address,
     labels: Mapping[str, str] | None,
@@ -96,7 +96,7 @@ def member_of(
     return PolicyPod(namespace, address, labels, named, name)
 
 
-class _Body:
+class _LazyPolicyBody:
     def __init__(self, given: NetworkPolicy) -> None:
         self._given = given
         self.spec = given.spec
@@ -116,7 +116,7 @@ class _Body:
             if each.operator not in _OPERATORS:
                 return f"in a Subnet it allows nothing, because the operator {each.operator!r} is unknown"
 
-        found = (text for field, text in excess(self._size) if field in _NEVER_SERVED)
+        found = (text for field, text in exceeded_limits(self._size) if field in _HARD_LIMITS)
         return next((f"in a Subnet it allows nothing, because {text}" for text in found), "")
 
     def rules(self, direction: Direction) -> Steps[Sequence[Rule]]:
@@ -127,7 +127,7 @@ class _Body:
                 given_rules = ()
             made = []
             for given in given_rules:
-                rule = yield from _rule(given, self._given.namespace)
+                rule = yield from _convert_rule(given, self._given.namespace)
                 if rule.peers and (rule.ports.entries or rule.names):
                     made.append(rule)
                 yield
@@ -135,10 +135,14 @@ class _Body:
         return self._read[direction]
 
 
-def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
+def _convert_rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
     peers: list[PeerSelector | Block] = [] if given.peers else [ANYWHERE]
     for peer in given.peers:
-        found = _pods(peer, namespace) if peer.ip_block is None else (yield from _block(peer.ip_block))
+        found = (
+            _convert_peer_selectors(peer, namespace)
+            if peer.ip_block is None
+            else (yield from _convert_ip_block(peer.ip_block))
+        )
         if found is not None:
             peers.append(found)
         yield
@@ -158,7 +162,7 @@ def _rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
     return Rule(tuple(peers), (yield from port_set(ranges)), frozenset(names))
 
 
-def _pods(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
+def _convert_peer_selectors(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
     """Convert the selectors of a peer. Return None if it has none, and so matches nothing."""
     if peer.namespace_selector is None and peer.pod_selector is None:
         return None
@@ -166,7 +170,7 @@ def _pods(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
     return PeerSelector(namespaces, selector_of(peer.pod_selector) if peer.pod_selector else EVERYTHING)
 
 
-def _block(given: IpBlock) -> Steps[Block | None]:
+def _convert_ip_block(given: IpBlock) -> Steps[Block | None]:
     """Convert an ipBlock. Return None if it matches nothing, as it does if `cidr` or an entry of `except` is
     not an IPv4 CIDR.
     """

@@ -44,7 +44,7 @@ def rules_of(given: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
 
 
 def size_of(given: NetworkPolicy) -> PolicySize:
-    items = _terms(given.spec.pod_selector)
+    items = _count_selector_items(given.spec.pod_selector)
     exceptions = 0
     selectors = 0
     pairs = 0
@@ -58,11 +58,13 @@ def size_of(given: NetworkPolicy) -> PolicySize:
                 exceptions += len(peer.ip_block.without)
             else:
                 selectors += 1
-                items += _terms(peer.pod_selector) + _terms(peer.namespace_selector)
+                items += _count_selector_items(peer.pod_selector) + _count_selector_items(
+                    peer.namespace_selector
+                )
     return PolicySize(items + exceptions, exceptions, selectors, pairs)
 
 
-def excess(size: PolicySize, before: PolicySize | None = None) -> Iterator[tuple[str, str]]:
+def exceeded_limits(size: PolicySize, before: PolicySize | None = None) -> Iterator[tuple[str, str]]:
     """Yield the name of each field of `size` that exceeds its limit, with a message for the user. A field
     that has not grown since `before`, the size of the previous version, is skipped.
     """
@@ -71,7 +73,7 @@ def excess(size: PolicySize, before: PolicySize | None = None) -> Iterator[tuple
             yield field, f"it has {count} {UNITS[field]} (at most {most}: split it)"
 
 
-def _terms(selector: PolicySelector | None) -> int:
+def _count_selector_items(selector: PolicySelector | None) -> int:
     if selector is None:
         return 0
     return len(selector.match_labels) + sum(1 + len(each.values) for each in selector.match_expressions)

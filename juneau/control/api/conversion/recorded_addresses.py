@@ -42,7 +42,7 @@ SERVICE_FIELD: Final = "status.services."
 """The prefix of `spec.attribute` in an AllocationClaim for the address of a service. The name of the service
 follows the prefix.
 """
-_SERVICE: Final = "service/"
+_SERVICE_PREFIX: Final = "service/"
 
 
 class Record(NamedTuple):
@@ -60,34 +60,36 @@ class Record(NamedTuple):
         more.
         """
         return {
-            key.removeprefix(_SERVICE): at for key, at in self.by_holder.items() if key.startswith(_SERVICE)
+            key.removeprefix(_SERVICE_PREFIX): at
+            for key, at in self.by_holder.items()
+            if key.startswith(_SERVICE_PREFIX)
         }
 
 
 def record_of(subnet: Subnet) -> Record:
-    return _parsed(subnet.metadata.annotation(ALLOCATED))
+    return _parse_record(subnet.metadata.annotation(ALLOCATED))
 
 
 def have_same_services(text: str, other_text: str) -> bool:
     """Return whether two annotations record the same addresses for virtual services."""
-    return _parsed(text).services == _parsed(other_text).services
+    return _parse_record(text).services == _parse_record(other_text).services
 
 
 @lru_cache(64)
-def _parsed(text: str) -> Record:
+def _parse_record(text: str) -> Record:
     entries = (entry.partition("=") for entry in text.split(",", MOST_RECORDED)[:MOST_RECORDED])
     by_holder = {holder: address for holder, _, address in entries if 0 < len(address) <= 15}
     return Record(by_holder, frozenset(by_holder.values()))
 
 
-def _holder(user: Key, attribute: str) -> str:
+def _holder_name(user: Key, attribute: str) -> str:
     """Return the name under which a service or a Pod is recorded in the annotation. `user` and `attribute`
     are the object and the field that the address is claimed for.
 
     A Pod's name is hashed, because tenants of other namespaces may read the Subnet.
     """
     if attribute.startswith(SERVICE_FIELD):
-        return _SERVICE + attribute.removeprefix(SERVICE_FIELD)
+        return _SERVICE_PREFIX + attribute.removeprefix(SERVICE_FIELD)
     return blake2b(f"{user.namespace}/{user.name}".encode(), digest_size=6).hexdigest()
 
 
@@ -107,22 +109,22 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
             if subnet is None:
                 return ""
             pod = objects.get(Pod, spec.pod_ref.name, key.namespace)
-            if pod is not None and pod.metadata.uid == spec.pod_ref.uid and _runs_in(pod, subnet):
+            if pod is not None and pod.metadata.uid == spec.pod_ref.uid and _has_address_in(pod, subnet):
                 return pod.status.pod_ip  # its interface was deleted, or is not in a snapshot of etcd
-            return record_of(subnet).by_holder.get(_holder(key, attribute), "")
+            return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
         case Subnet() as subnet if attribute.startswith(SERVICE_FIELD):
-            return record_of(subnet).by_holder.get(_holder(key, attribute), "")
+            return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
     return ""
 
 
-def _runs_in(pod: Pod, subnet: Subnet) -> bool:
+def _has_address_in(pod: Pod, subnet: Subnet) -> bool:
     try:
         return IPv4Address(pod.status.pod_ip) in subnet.spec.cidr
     except ValueError:
         return False
 
 
-def _owner(pool: AllocationPool, pool_name: Callable[[str], str]) -> str:
+def _pool_owner_name(pool: AllocationPool, pool_name: Callable[[str], str]) -> str:
     """Return the name of the Subnet or Vpc that `pool` belongs to, or "" if it belongs to none. `pool_name`
     maps the name of a Subnet or Vpc to that of its pool.
 
@@ -134,12 +136,12 @@ def _owner(pool: AllocationPool, pool_name: Callable[[str], str]) -> str:
 
 
 def subnet_of(objects: Objects, pool: AllocationPool) -> Subnet | None:
-    return objects.get(Subnet, _owner(pool, generated_names.subnet_pool))
+    return objects.get(Subnet, _pool_owner_name(pool, generated_names.subnet_pool))
 
 
 def vpc_of(objects: Objects, pool: AllocationPool) -> Vpc | None:
     """Return the Vpc whose endpoint pool this is, or None if it is another pool or the Vpc is missing."""
-    return objects.get(Vpc, _owner(pool, generated_names.endpoint_pool))
+    return objects.get(Vpc, _pool_owner_name(pool, generated_names.endpoint_pool))
 
 
 def is_reserved(objects: Objects, pool: AllocationPool, address: str) -> bool:
@@ -149,10 +151,10 @@ def is_reserved(objects: Objects, pool: AllocationPool, address: str) -> bool:
     subnet = subnet_of(objects, pool)
     if subnet:
         return address in record_of(subnet).addresses
-    return bool(objects.endpoints_at(_owner(pool, generated_names.endpoint_pool), address))
+    return bool(objects.endpoints_at(_pool_owner_name(pool, generated_names.endpoint_pool), address))
 
 
-def lasting(changed: Resource) -> tuple[str, str, str] | None:
+def entry_to_record(changed: Resource) -> tuple[str, str, str] | None:
     """Return the Subnet's name, the holder's name in the annotation, and the address, if `changed` is the
     NetworkInterface of a StatefulSet's Pod or the claim of a service. Return None for other objects, and for
     one without an address.
@@ -161,15 +163,19 @@ def lasting(changed: Resource) -> tuple[str, str, str] | None:
         case NetworkInterface(status=status) if status.address and any(
             owner.kind == "StatefulSet" for owner in changed.owners
         ):
-            return changed.spec.subnet, _holder(changed.key, ""), status.address
+            return changed.spec.subnet, _holder_name(changed.key, ""), status.address
         case AllocationClaim(spec=spec, status=claimed) if (
             claimed.value.ip and spec.resource_ref.kind == "Subnet"
         ):
-            return spec.resource_ref.name, _holder(spec.resource_ref.key, spec.attribute), claimed.value.ip
+            return (
+                spec.resource_ref.name,
+                _holder_name(spec.resource_ref.key, spec.attribute),
+                claimed.value.ip,
+            )
     return None
 
 
-def updated(objects: Objects, subnet: Subnet) -> tuple[str, int]:
+def updated_annotation(objects: Objects, subnet: Subnet) -> tuple[str, int]:
     """Return the text that a Subnet's annotation should have, and how many addresses of existing holders do
     not fit into its `MOST_RECORDED` entries.
 
@@ -177,7 +183,7 @@ def updated(objects: Objects, subnet: Subnet) -> tuple[str, int]:
     be restored later than the Subnet.
     """
     users = (*objects.owned(subnet.metadata.uid), *objects.referring(NetworkInterface, subnet))
-    present = {holder: address for _, holder, address in filter(None, map(lasting, users))}
+    present = {holder: address for _, holder, address in filter(None, map(entry_to_record, users))}
     old = record_of(subnet).by_holder
     # Holders that have left come first, so that they are the ones to be dropped.
     merged = {holder: old[holder] for holder in old if holder not in present}
@@ -191,7 +197,7 @@ def updated(objects: Objects, subnet: Subnet) -> tuple[str, int]:
     return text, len(present.keys() - kept.keys())
 
 
-def others(resource: Resource) -> dict[str, str]:
+def annotations_without_records(resource: Resource) -> dict[str, str]:
     """Return the annotations of an object, except those that controllers record for a restore."""
     records = (ANNOTATION + ALLOCATED, storage_keys.RECORD)
     return {key: text for key, text in resource.metadata.annotations.items() if key not in records}
@@ -204,7 +210,7 @@ def only_record_differs(old: Resource | None, new: Resource | None) -> bool:
     other = new.metadata
     return (
         one.annotations != other.annotations
-        and others(old) == others(new)
+        and annotations_without_records(old) == annotations_without_records(new)
         and (one.uid, one.labels, one.generation) == (other.uid, other.labels, other.generation)
         and (old.is_deleted, old.status) == (new.is_deleted, new.status)
     )

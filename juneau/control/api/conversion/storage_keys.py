@@ -28,15 +28,15 @@ def recorded_key(vpc: Vpc) -> str:
     """Return the key in the Vpc's annotation, or "" if that is missing, invalid or from another Vpc."""
     text = vpc.metadata.annotations.get(RECORD, "")
     key = text.partition(".")[0]
-    is_valid = _KEY.fullmatch(key) and text == _record(vpc.name, key)
+    is_valid = _KEY.fullmatch(key) and text == _annotation_value(vpc.name, key)
     return key if is_valid else ""
 
 
 def annotation_of(vpc: Vpc) -> dict[str, str]:
     """Return the annotation that records the key of a stored Vpc."""
-    return {RECORD: _record(vpc.name, key_of(vpc))}
+    return {RECORD: _annotation_value(vpc.name, key_of(vpc))}
 
 
-def _record(name: str, key: str) -> str:
+def _annotation_value(name: str, key: str) -> str:
     checksum = blake2b(f"{name}={key}".encode(), digest_size=8).hexdigest()
     return f"{key}.{checksum}"

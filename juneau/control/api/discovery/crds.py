@@ -25,7 +25,7 @@ CUSTOM_KINDS: Final = tuple(model for model in ALL if issubclass(model, CustomRe
 _HEADER: Final = "# Made by `juneau crds` from the models in juneau/control/api/resources.\n"
 
 
-def files() -> dict[str, str]:
+def crd_files() -> dict[str, str]:
     """Return the CRD of each kind as YAML, keyed by its file name, such as `vpcs.yaml`."""
     return {
         f"{kind.plural}.yaml": _HEADER + yaml.safe_dump(crd(kind), sort_keys=False, width=110)
@@ -47,7 +47,7 @@ def crd(kind: type[CustomResource]) -> dict[str, Any]:
         "storage": True,
         "subresources": {"status": {}},
         "additionalPrinterColumns": [_printer_column(column) for column in kind.columns],
-        "schema": {"openAPIV3Schema": _as_stored(structure)},
+        "schema": {"openAPIV3Schema": _without_empty_properties(structure)},
     }
     fields = [name for name in ("vpc", "nodeName") if name in structure["properties"]["spec"]["properties"]]
     if fields:
@@ -71,7 +71,7 @@ def crd(kind: type[CustomResource]) -> dict[str, Any]:
 
 def schema(kind: type[CustomResource]) -> dict[str, Any]:
     """Return the structural schema of `kind`."""
-    structure = _schema(kind, _Structural)
+    structure = _inlined_schema(kind, _Structural)
     structure["properties"] |= {
         "apiVersion": {"type": "string", "description": f"Always {API_VERSION}."},
         "kind": {"type": "string", "description": f"Always {kind.__name__}."},
@@ -82,20 +82,24 @@ def schema(kind: type[CustomResource]) -> dict[str, Any]:
 
 def settings_schema(model: type[ServiceSettings]) -> dict[str, Any]:
     """Return a JSON schema of a virtual service's settings, for help texts. It need not be structural."""
-    return _schema(model, _Described)
+    return _inlined_schema(model, _Described)
 
 
-def _schema(model: type[BaseModel], generator: type[GenerateJsonSchema]) -> dict[str, Any]:
+def _inlined_schema(model: type[BaseModel], generator: type[GenerateJsonSchema]) -> dict[str, Any]:
     found = model.model_json_schema(schema_generator=generator)
-    structure: dict[str, Any] = _inline(found, found.pop("$defs", {}))
+    structure: dict[str, Any] = _inline_references(found, found.pop("$defs", {}))
     return structure
 
 
-def _as_stored(part: Any) -> Any:
+def _without_empty_properties(part: Any) -> Any:
     """Leave out empty `properties`. The API server drops them, so Argo CD would report a difference."""
     if not isinstance(part, dict):
         return part
-    return {key: _as_stored(value) for key, value in part.items() if (key, value) != ("properties", {})}
+    return {
+        key: _without_empty_properties(value)
+        for key, value in part.items()
+        if (key, value) != ("properties", {})
+    }
 
 
 def _printer_column(column: Column) -> dict[str, Any]:
@@ -116,7 +120,7 @@ class _Structural(GenerateJsonSchema):
             # CelRules have put these descriptions on the field and on its items.
             of_field = part.pop("description", "")
             of_items = part.get("items", {}).pop("description", "")
-            part["description"] = " ".join(filter(None, (_text_below(model, name), of_field, of_items)))
+            part["description"] = " ".join(filter(None, (_field_docstring(model, name), of_field, of_items)))
         if "description" in found:
             found["description"] = _one_line(found["description"])
         return {key: value for key, value in found.items() if key not in ("title", "additionalProperties")}
@@ -147,30 +151,30 @@ class _Described(_Structural):
     default_schema = GenerateJsonSchema.default_schema
 
 
-def _inline(part: Any, definitions: Mapping[str, Any]) -> Any:
+def _inline_references(part: Any, definitions: Mapping[str, Any]) -> Any:
     """Replace each `$ref` by what it refers to."""
     if isinstance(part, list):
-        return [_inline(each, definitions) for each in part]
+        return [_inline_references(each, definitions) for each in part]
     if not isinstance(part, dict):
         return part
     reference = part.get("$ref")
     if reference:
         definition = definitions[reference.rpartition("/")[2]]
         part = part | {key: value for key, value in definition.items() if key not in part}
-    return {key: _inline(value, definitions) for key, value in part.items() if key != "$ref"}
+    return {key: _inline_references(value, definitions) for key, value in part.items() if key != "$ref"}
 
 
-def _text_below(model: type[Any], field: str) -> str:
+def _field_docstring(model: type[Any], field: str) -> str:
     """Return the docstring of a field of `model`, which may be inherited from a base class, or "" if it has
     none.
     """
     classes = takewhile(lambda each: each is not BaseModel, model.__mro__)
-    texts = (_texts(each.__module__).get((each.__name__, field)) for each in classes)
+    texts = (_field_docstrings_in(each.__module__).get((each.__name__, field)) for each in classes)
     return next(filter(None, texts), "")
 
 
 @cache
-def _texts(module: str) -> dict[tuple[str, str], str]:
+def _field_docstrings_in(module: str) -> dict[tuple[str, str], str]:
     """Return the docstring of each field in a module, by the name of its class and its own name."""
     try:
         source = ast.parse(inspect.getsource(sys.modules[module]))

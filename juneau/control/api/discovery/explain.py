@@ -35,16 +35,18 @@ def explain(path: str, services: Sequence[InstalledService] = ()) -> str:
     settings = _properties(_properties(part)["spec"]).get("virtualServices")
     if settings:
         wanted = fields[2:3]
-        settings["properties"] = {service.name: _settings(service, wanted) for service in services}
+        settings["properties"] = {
+            service.name: _service_settings_schema(service, wanted) for service in services
+        }
     for depth, field in enumerate(fields):
         known = _properties(part)
         if field not in known:
-            raise ValueError(_unknown(kind, fields[:depth], field, list(known)))
+            raise ValueError(_unknown_field_message(kind, fields[:depth], field, list(known)))
         part = known[field]
-    return "\n".join(_lines(kind, fields, part))
+    return "\n".join(_output_lines(kind, fields, part))
 
 
-def _settings(service: InstalledService, wanted: Sequence[str]) -> dict[str, Any]:
+def _service_settings_schema(service: InstalledService, wanted: Sequence[str]) -> dict[str, Any]:
     """Return the JSON schema of a virtual service's settings. `wanted` has the name of the service that the
     user asks about, if any. The schema of any other service has only a description, and no fields.
     """
@@ -57,30 +59,32 @@ def _settings(service: InstalledService, wanted: Sequence[str]) -> dict[str, Any
         raise ValueError(f"the settings of {service.name} cannot be described: {error}") from None
 
 
-def _unknown(kind: type[CustomResource], parents: list[str], field: str, known: list[str]) -> str:
+def _unknown_field_message(
+    kind: type[CustomResource], parents: list[str], field: str, known: list[str]
+) -> str:
     parent = ".".join((kind.__name__, *parents))
     return f"{parent} has no field {field} (known: {', '.join(known) or 'none'})"
 
 
-def _lines(kind: type[CustomResource], fields: list[str], part: dict[str, Any]) -> Iterator[str]:
+def _output_lines(kind: type[CustomResource], fields: list[str], part: dict[str, Any]) -> Iterator[str]:
     yield f"GROUP:      {GROUP}"
     yield f"KIND:       {kind.__name__}"
     yield f"VERSION:    {API_VERSION.removeprefix(f'{GROUP}/')}"
     if fields:
-        yield f"\nFIELD: {fields[-1]} {_type(part)}"
+        yield f"\nFIELD: {fields[-1]} {_type_label(part)}"
     yield "\nDESCRIPTION:"
-    yield from _described(part)
+    yield from _description_lines(part)
     known = _properties(part)
     if known:
         yield "\nFIELDS:"
-        required = _object(part).get("required", ())
+        required = _item_schema(part).get("required", ())
         for name, field in known.items():
-            yield f"  {name}  {_type(field)}{' -required-' if name in required else ''}"
-            yield from _described(field)
+            yield f"  {name}  {_type_label(field)}{' -required-' if name in required else ''}"
+            yield from _description_lines(field)
             yield ""
 
 
-def _described(part: dict[str, Any]) -> Iterator[str]:
+def _description_lines(part: dict[str, Any]) -> Iterator[str]:
     if "enum" in part:
         yield f"    One of: {', '.join(map(str, part['enum']))}."
     text = part.get("description", "")
@@ -96,8 +100,8 @@ def _described(part: dict[str, Any]) -> Iterator[str]:
     yield from textwrap.wrap(text, _WIDTH, initial_indent="    ", subsequent_indent="    ")
 
 
-def _type(part: dict[str, Any]) -> str:
-    kinds = {each["type"]: None for each in _alternatives(_object(part)) if each.get("type") != "null"}
+def _type_label(part: dict[str, Any]) -> str:
+    kinds = {each["type"]: None for each in _alternatives(_item_schema(part)) if each.get("type") != "null"}
     names = " or ".join("Object" if kind == "object" else kind for kind in kinds)
     return f"<{'[]' if 'items' in part else ''}{names}>"
 
@@ -107,12 +111,12 @@ def _alternatives(part: dict[str, Any]) -> Iterator[dict[str, Any]]:
         yield {"type": "value"} | each
 
 
-def _object(part: dict[str, Any]) -> dict[str, Any]:
+def _item_schema(part: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a field or, if it is a list, of its items."""
     found: dict[str, Any] = part.get("items", part)
     return found
 
 
 def _properties(part: dict[str, Any]) -> dict[str, Any]:
-    found: dict[str, Any] = _object(part).get("properties", {})
+    found: dict[str, Any] = _item_schema(part).get("properties", {})
     return found

@@ -14,7 +14,7 @@ STEP: Final = re.compile(r'\.(\w+)|\[\*\]|\[\?\(@\.(\w+)=="([^"]*)"\)\]')
 """One step of a JSON path: a field, all items of a list, or the items with a given value."""
 
 
-def rows(
+def table_rows(
     kind: type[Resource], objects: Iterable[Resource], wide: bool = False, namespaces: bool = False
 ) -> list[tuple[str, ...]]:
     """Return the header and a row for each object. `wide` adds the columns of `-o wide`. With `namespaces`,
@@ -25,10 +25,10 @@ def rows(
         columns.insert(0, Column("Namespace", ".metadata.namespace"))
     header = tuple(column.title.upper() for column in columns)
     found = (each.model_dump(mode="json", by_alias=True) for each in objects)
-    return [header, *(tuple(_cell(column, data) for column in columns) for data in found)]
+    return [header, *(tuple(_format_cell(column, data) for column in columns) for data in found)]
 
 
-def values(data: Any, path: str) -> list[Any]:
+def values_at_path(data: Any, path: str) -> list[Any]:
     """Return the values at a JSON path."""
     found = [data]
     for step in STEP.finditer(path):
@@ -40,14 +40,14 @@ def values(data: Any, path: str) -> list[Any]:
     return found
 
 
-def _cell(column: Column, data: dict[str, Any]) -> str:
-    texts = [str(value) for value in _flat(values(data, column.path)) if value or column.is_count]
+def _format_cell(column: Column, data: dict[str, Any]) -> str:
+    texts = [str(value) for value in _flatten(values_at_path(data, column.path)) if value or column.is_count]
     if column.type == "date":
-        texts = [_age(datetime.fromisoformat(text)) for text in texts]
+        texts = [_format_age(datetime.fromisoformat(text)) for text in texts]
     return ",".join(texts) or NONE
 
 
-def _flat(found: list[Any]) -> Iterator[Any]:
+def _flatten(found: list[Any]) -> Iterator[Any]:
     for value in found:
         if isinstance(value, list):
             yield from value
@@ -57,7 +57,7 @@ def _flat(found: list[Any]) -> Iterator[Any]:
             yield value
 
 
-def _age(since: datetime) -> str:
+def _format_age(since: datetime) -> str:
     seconds = max(0, int((now() - since).total_seconds()))
     for size, unit in ((86400, "d"), (3600, "h"), (60, "m")):
         if seconds >= 2 * size:

@@ -16,7 +16,7 @@ READ: Final[dict[tuple[str, str], type[Resource]]] = {
 }
 """The kinds that juneau reads from manifests, by apiVersion and kind."""
 
-_OF_KUBERNETES: Final = {
+_UNREAD_KINDS_BY_GROUP: Final = {
     "": "Binding ComponentStatus Endpoints Event LimitRange PersistentVolume PersistentVolumeClaim"
     " PodTemplate ReplicationController ResourceQuota ServiceAccount",
     "apps": "ControllerRevision DaemonSet ReplicaSet",
@@ -35,7 +35,7 @@ In a group that looks like that of a third-party extension, any kind is taken to
 _VERSION: Final = re.compile(r"v[0-9]+((alpha|beta)[0-9]+)?")
 
 
-def mistake(version: object, kind: object) -> tuple[str, str] | None:
+def diagnose_unknown_kind(version: object, kind: object) -> tuple[str, str] | None:
     """Return a cause and a hint if an apiVersion and kind that juneau does not read are a mistake, such as a
     typo.
 
@@ -44,31 +44,33 @@ def mistake(version: object, kind: object) -> tuple[str, str] | None:
     if not kind or not version:
         return f"no {'kind' if not kind else 'apiVersion'}", "every resource needs apiVersion and kind"
     group, _, number = str(version).rpartition("/")
-    if _VERSION.fullmatch(number) and (kind in _OF_KUBERNETES.get(group, "").split() or _is_foreign(group)):
+    if _VERSION.fullmatch(number) and (
+        kind in _UNREAD_KINDS_BY_GROUP.get(group, "").split() or _is_third_party_group(group)
+    ):
         return None
     if "juneau" in group and kind in ("SecurityGroup", "NetworkACL"):
         return f"{kind} is not supported", "use a NetworkPolicy or a ClusterNetworkPolicy"
-    return _typo(version, group, kind)
+    return _diagnose_typo(version, group, kind)
 
 
-def _typo(version: object, group: str, kind: object) -> tuple[str, str]:
+def _diagnose_typo(version: object, group: str, kind: object) -> tuple[str, str]:
     """Return a cause and a hint that suggests the right apiVersion, or else a similar kind."""
     right = [v for v, k in READ if k == kind]
     if right:
         return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right[0]}"
-    groups = [name for name, kinds in _OF_KUBERNETES.items() if kind in kinds.split()]
+    groups = [name for name, kinds in _UNREAD_KINDS_BY_GROUP.items() if kind in kinds.split()]
     if groups:
         wanted = f"{groups[-1]}/v1".removeprefix("/")
         return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {wanted}"
     near = [k for v, k in READ if v == version or (v == API_VERSION and "juneau" in group)]
-    known = [*near, *_OF_KUBERNETES.get(group, "").split()] or [k for _, k in READ]
+    known = [*near, *_UNREAD_KINDS_BY_GROUP.get(group, "").split()] or [k for _, k in READ]
     return f"unknown kind {kind} of {version}", did_you_mean(str(kind).capitalize(), known)
 
 
-def _is_foreign(group: str) -> bool:
+def _is_third_party_group(group: str) -> bool:
     """Return whether `group` looks like the API group of an extension: it has a dot, does not contain
     "juneau", and is neither one of the known groups nor a likely misspelling of one.
     """
     if "." not in group or "juneau" in group.lower():
         return False
-    return not difflib.get_close_matches(group, [GROUP, *_OF_KUBERNETES], cutoff=0.9)
+    return not difflib.get_close_matches(group, [GROUP, *_UNREAD_KINDS_BY_GROUP], cutoff=0.9)

@@ -16,7 +16,7 @@ from juneau.control.api.resources import Key
 _SHORTEST_PREFIX: Final = 16
 """The shortest prefix that a Subnet or an endpoint pool can have."""
 
-_Entry: TypeAlias = tuple[int, int, Key, str]
+_SortKey: TypeAlias = tuple[int, int, Key, str]
 """The sort key of a CIDR: first address, prefix length, owner and Vpc."""
 
 
@@ -49,15 +49,15 @@ class CidrIndex:
 
     def add(self, found: OwnedCidr) -> None:
         if self._of_all_vpcs is not None:
-            self._of_all_vpcs.add(_entry(found), found)
+            self._of_all_vpcs.add(_sort_key(found), found)
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
-            self._add(place, _entry(found), found)
+            self._add(place, _sort_key(found), found)
 
     def remove(self, found: OwnedCidr) -> None:
         if self._of_all_vpcs is not None:
-            self._of_all_vpcs.remove(_entry(found))
+            self._of_all_vpcs.remove(_sort_key(found))
         for place in (Key("Vpc", found.vpc), *self._tables.get(found.vpc, ())):
-            self._remove(place, _entry(found))
+            self._remove(place, _sort_key(found))
 
     def share(self, vpc: str, tables: frozenset[Key]) -> None:
         """Index the CIDRs of `vpc` under exactly these TransitGatewayRouteTables."""
@@ -88,12 +88,12 @@ class CidrIndex:
                     self._of_all_vpcs.add(entry, found)
         return self._of_all_vpcs.overlapping(cidr)
 
-    def _add(self, place: Key, entry: _Entry, found: OwnedCidr) -> None:
+    def _add(self, place: Key, entry: _SortKey, found: OwnedCidr) -> None:
         if place not in self._places:
             self._places[place] = _SortedCidrs()
         self._places[place].add(entry, found)
 
-    def _remove(self, place: Key, entry: _Entry) -> None:
+    def _remove(self, place: Key, entry: _SortKey) -> None:
         if place in self._places:
             self._places[place].remove(entry)
             if not self._places[place].ranges:
@@ -102,18 +102,18 @@ class CidrIndex:
 
 class _SortedCidrs:
     def __init__(self) -> None:
-        self.ranges: dict[_Entry, OwnedCidr] = {}
-        self._sorted: list[_Entry] = []
+        self.ranges: dict[_SortKey, OwnedCidr] = {}
+        self._sorted: list[_SortKey] = []
         self._lengths: Counter[int] = Counter()
         """How many CIDRs have each prefix length."""
 
-    def add(self, entry: _Entry, found: OwnedCidr) -> None:
+    def add(self, entry: _SortKey, found: OwnedCidr) -> None:
         if entry not in self.ranges:
             insort(self._sorted, entry)
             self._lengths[entry[1]] += 1
         self.ranges[entry] = found
 
-    def remove(self, entry: _Entry) -> None:
+    def remove(self, entry: _SortKey) -> None:
         if self.ranges.pop(entry, None) is not None:
             del self._sorted[bisect_left(self._sorted, entry)]
             self._lengths[entry[1]] -= 1
@@ -133,5 +133,5 @@ class _SortedCidrs:
             yield self.ranges[self._sorted[position]]
 
 
-def _entry(found: OwnedCidr) -> _Entry:
+def _sort_key(found: OwnedCidr) -> _SortKey:
     return int(found.cidr.network_address), found.cidr.prefixlen, found.owner, found.vpc

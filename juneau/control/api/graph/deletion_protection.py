@@ -41,7 +41,7 @@ _FLUX_KEEPS: Final = ("kustomize.toolkit.fluxcd.io/prune", "kustomize.toolkit.fl
 _HELM_POLICY: Final = "helm.sh/resource-policy"
 
 
-def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resource]]:
+def blocking_users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resource]]:
     """Yield each object whose reference keeps `target` from being deleted, preceded by that reference.
     Objects that `target` owns are left out.
     """
@@ -54,14 +54,14 @@ def users(objects: Objects, target: Resource) -> Iterator[tuple[Reference, Resou
                     yield reference, user
 
 
-def awaited_user(objects: Objects, deleted: Resource) -> tuple[Reference, Resource] | None:
+def find_blocking_user(objects: Objects, deleted: Resource) -> tuple[Reference, Resource] | None:
     """Return an object that still uses `deleted`, preceded by the reference through which it does. Return
     None if there is none, so that the finalizer may be removed.
 
     A RouteTable with Argo CD's sync option `PruneLast=true` does not count, because Argo CD prunes it only
     after its Vpc is gone. Without Subnets, it routes nothing.
     """
-    for reference, user in users(objects, deleted):
+    for reference, user in blocking_users(objects, deleted):
         is_last = "PruneLast=true" in user.metadata.annotations.get(_ARGO_OPTIONS, "")
         if not (isinstance(user, RouteTable) and is_last):
             return reference, user

@@ -32,7 +32,7 @@ def daemons_on(objects: Objects, node: Node) -> list[Pod]:
     return [pod for pod in objects.pods_on(node.name) if pod.component == DAEMON]
 
 
-def earlier_daemons(objects: Objects) -> list[str]:
+def nodes_with_earlier_daemon(objects: Objects) -> list[str]:
     """Return the names of the nodes that have a daemon of a release before 0.7.0, in sorted order."""
     running = (pod for pod in objects.pods_of_component(DAEMON) if pod.status.phase == "Running")
     return sorted({pod.spec.node_name for pod in running if _predates_proofs(pod)})

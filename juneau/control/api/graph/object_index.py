@@ -11,7 +11,7 @@ from ipaddress import IPv4Address
 from typing import Final, TypeVar, cast
 
 from juneau.control.api.graph.cidr_index import CidrIndex, OwnedCidr
-from juneau.control.api.graph.references import targets
+from juneau.control.api.graph.references import referenced_keys
 from juneau.control.api.resources import (
     LAB_KINDS,
     SUBNET_PREFIX,
@@ -40,7 +40,7 @@ from juneau.model import probe_ports
 _K = TypeVar("_K")
 _KINDS = {kind.__name__: kind for kind in LAB_KINDS}
 _Inside = TypeVar("_Inside", Service, NetworkInterface, NetworkPolicy, ClusterNetworkPolicy)
-_EVALUATED: Final = 32
+_MAX_EVALUATED_RECORDS: Final = 32
 """The most DNSRecords whose selectors are evaluated for one change of a Pod. If more may select the Pod, none
 is evaluated, and all count as selecting it.
 """
@@ -178,7 +178,9 @@ class Objects:
             keys |= self._selecting.get((pod.namespace, label, value), {})
         for key in keys:
             record = cast("DNSRecord", self._objects[DNSRecord][key])
-            if len(keys) > _EVALUATED or any(source.selects(pod) for source in record.pod_selectors):
+            if len(keys) > _MAX_EVALUATED_RECORDS or any(
+                source.selects(pod) for source in record.pod_selectors
+            ):
                 yield record
 
     def put(self, resource: Resource) -> Resource | None:
@@ -200,7 +202,7 @@ class Objects:
         return old
 
     def _index(self, new: Resource) -> None:
-        for _, target in targets(new):
+        for _, target in referenced_keys(new):
             self._referring.setdefault((target, type(new)), {})[new.key] = None
         for owner in new.owners:
             self._owned.setdefault(owner.uid, {})[new.key] = None
@@ -223,23 +225,23 @@ class Objects:
                 self._components.setdefault(new.component, {})[new.key] = None
 
         if isinstance(new, VpcEndpoint):
-            self._endpoints.setdefault(_asked_by(new), {})[new.key] = None
-        for place, name in _names(new):
+            self._endpoints.setdefault(_endpoint_index_key(new), {})[new.key] = None
+        for place, name in _unique_names(new):
             self._named.setdefault((type(new), place, name), {})[new.key] = None
         if isinstance(new, DNSRecord):
             for source in new.pod_selectors:
-                self._selecting.setdefault(_needed_by(source), {})[new.key] = None
+                self._selecting.setdefault(_selector_index_key(source), {})[new.key] = None
 
         # Address ranges, for the checks of overlaps.
         if isinstance(new, Subnet):
-            self._subnets.setdefault(_cidr(new), {})[new.key] = None
+            self._subnets.setdefault(_subnet_index_key(new), {})[new.key] = None
         if isinstance(new, TransitGatewayAttachment):
             self._share_ranges(new.spec.vpc)
-        for found in _ranges(new):
+        for found in _owned_cidrs(new):
             self.ranges.add(found)
 
     def _unindex(self, old: Resource) -> None:
-        for _, target in targets(old):
+        for _, target in referenced_keys(old):
             _discard(self._referring, (target, type(old)), old.key)
         for owner in old.owners:
             _discard(self._owned, owner.uid, old.key)
@@ -253,17 +255,17 @@ class Objects:
             _discard(self._on_node, old.spec.node_name, old.key)
             _discard(self._components, old.component, old.key)
         if isinstance(old, VpcEndpoint):
-            _discard(self._endpoints, _asked_by(old), old.key)
-        for place, name in _names(old):
+            _discard(self._endpoints, _endpoint_index_key(old), old.key)
+        for place, name in _unique_names(old):
             _discard(self._named, (type(old), place, name), old.key)
         if isinstance(old, DNSRecord):
             for source in old.pod_selectors:
-                _discard(self._selecting, _needed_by(source), old.key)
+                _discard(self._selecting, _selector_index_key(source), old.key)
         if isinstance(old, Subnet):
-            _discard(self._subnets, _cidr(old), old.key)
+            _discard(self._subnets, _subnet_index_key(old), old.key)
         if isinstance(old, TransitGatewayAttachment):
             self._share_ranges(old.spec.vpc)
-        for found in _ranges(old):
+        for found in _owned_cidrs(old):
             self.ranges.remove(found)
 
     def _share_ranges(self, vpc: str) -> None:
@@ -289,11 +291,11 @@ def only_status_differs(old: Resource, new: Resource) -> bool:
     )
 
 
-def _asked_by(endpoint: VpcEndpoint) -> tuple[str, str]:
+def _endpoint_index_key(endpoint: VpcEndpoint) -> tuple[str, str]:
     return endpoint.spec.vpc, endpoint.spec.address or endpoint.metadata.annotation(ALLOCATED)
 
 
-def _needed_by(source: PodSource) -> tuple[str, ...]:
+def _selector_index_key(source: PodSource) -> tuple[str, ...]:
     """Return the index key for a DNSRecord's Pod selector: the namespace of the Pods, followed by the key and
     value of the first label in `matchLabels`, if there is one.
     """
@@ -301,11 +303,11 @@ def _needed_by(source: PodSource) -> tuple[str, ...]:
     return source.namespace, *first_label
 
 
-def _cidr(subnet: Subnet) -> tuple[int, int]:
+def _subnet_index_key(subnet: Subnet) -> tuple[int, int]:
     return int(subnet.spec.cidr.network_address), subnet.spec.cidr.prefixlen
 
 
-def _ranges(resource: Resource) -> Iterator[OwnedCidr]:
+def _owned_cidrs(resource: Resource) -> Iterator[OwnedCidr]:
     if isinstance(resource, Subnet):
         yield OwnedCidr(resource.key, resource.spec.vpc, resource.spec.cidr)
     elif isinstance(resource, Vpc) and resource.spec.endpoint_pool is not None:
@@ -313,7 +315,7 @@ def _ranges(resource: Resource) -> Iterator[OwnedCidr]:
             yield OwnedCidr(resource.key, resource.name, cidr)
 
 
-def _names(resource: Resource) -> Iterator[tuple[str, str]]:
+def _unique_names(resource: Resource) -> Iterator[tuple[str, str]]:
     """Yield each DNS name of an object, preceded by the Vpc or zone within which the name must be unique.
 
     Egress addresses are indexed as names of the whole cluster.

@@ -59,7 +59,7 @@ for _reference in REFERENCES:
     _BY_KIND.setdefault(_reference.kind, []).append(_reference)
 
 
-def targets(resource: Resource) -> Iterator[tuple[Reference, Key]]:
+def referenced_keys(resource: Resource) -> Iterator[tuple[Reference, Key]]:
     """Yield the key of each object that `resource` refers to, whether it exists or not, preceded by the
     reference that names it.
     """

@@ -16,7 +16,7 @@ def is_only_for_routes(objects: Objects, service: Service) -> bool:
 
 
 def has_too_many_endpoints(objects: Objects, service: Service) -> bool:
-    slices = _slices(objects, service)
+    slices = _ipv4_slices(objects, service)
     if len(slices) > MAX_ROUTER_ENDPOINTS:
         return True
     return sum(len(each.endpoints or ()) for each in slices) > MAX_ROUTER_ENDPOINTS
@@ -29,7 +29,7 @@ def active_pod(objects: Objects, service: Service) -> Key | None:
 
     ranked = [
         (preference(address, is_ready=endpoint.is_ready), name)
-        for endpoint, name, address in _own_pods(objects, service)
+        for endpoint, name, address in _pod_endpoints_in_vpc(objects, service)
         if endpoint.is_ready or endpoint.is_draining
     ]
     if not ranked:
@@ -38,9 +38,9 @@ def active_pod(objects: Objects, service: Service) -> Key | None:
     return Key("Pod", name, service.namespace)
 
 
-def _own_pods(objects: Objects, service: Service) -> Iterator[tuple[Endpoint, str, IPv4Address]]:
+def _pod_endpoints_in_vpc(objects: Objects, service: Service) -> Iterator[tuple[Endpoint, str, IPv4Address]]:
     """Yield the endpoints that are Pods of the Service's namespace and Vpc, with name and address."""
-    for endpoint in (each for found in _slices(objects, service) for each in found.endpoints or ()):
+    for endpoint in (each for found in _ipv4_slices(objects, service) for each in found.endpoints or ()):
         target = endpoint.target_ref
         if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
             continue
@@ -53,5 +53,5 @@ def _own_pods(objects: Objects, service: Service) -> Iterator[tuple[Endpoint, st
             yield endpoint, target.name, address
 
 
-def _slices(objects: Objects, service: Service) -> list[EndpointSlice]:
+def _ipv4_slices(objects: Objects, service: Service) -> list[EndpointSlice]:
     return [each for each in objects.referring(EndpointSlice, service) if each.address_type == "IPv4"]

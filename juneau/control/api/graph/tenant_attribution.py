@@ -6,7 +6,7 @@ from typing import Final
 
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.graph.references import targets
+from juneau.control.api.graph.references import referenced_keys
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import DEFAULT_VPC
 
@@ -24,29 +24,29 @@ def tenant_of(objects: Objects, key: Key) -> Key:
     `default` is a tenant of its own.
     """
     namespace = key.name if key.kind == "Namespace" else key.namespace
-    found = _follow(objects, key)
+    found = _find_vpc_or_gateway(objects, key)
     if found is None and namespace:
-        found = _follow(objects, Key("Namespace", namespace))
+        found = _find_vpc_or_gateway(objects, Key("Namespace", namespace))
     if namespace and found in (None, Key("Vpc", DEFAULT_VPC)):
         return Key("Namespace", namespace)
     return found or CLUSTER
 
 
-def _follow(objects: Objects, key: Key) -> Key | None:
+def _find_vpc_or_gateway(objects: Objects, key: Key) -> Key | None:
     for _ in range(_MAX_DEPTH):
         if key.kind in ("Vpc", "TransitGateway"):
             return key
         resource = objects.at(key) if key.kind in _KINDS else None
         if resource is None and key.kind == "Pod":  # of other nodes' Pods, a node has only the interfaces
             resource = next(iter(objects.referring(res.NetworkInterface, key)), None)
-        parent = _parent(resource) if resource else None
+        parent = _parent_key(resource) if resource else None
         if parent is None:
             return None
         key = parent
     return None
 
 
-def _parent(resource: Resource) -> Key | None:
+def _parent_key(resource: Resource) -> Key | None:
     match resource:
         case res.Pod() | res.Namespace():
             return Key("Subnet", resource.subnet)
@@ -62,7 +62,7 @@ def _parent(resource: Resource) -> Key | None:
     vpc = getattr(getattr(resource, "spec", None), "vpc", "")
     if vpc:
         return Key("Vpc", vpc)
-    required = next((key for reference, key in targets(resource) if reference.required), None)
+    required = next((key for reference, key in referenced_keys(resource) if reference.required), None)
     if required:
         return required
     owner = next(iter(resource.owners), None)

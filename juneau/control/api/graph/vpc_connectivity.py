@@ -8,12 +8,12 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, TransitGatewayAttachment, VpcPeering
 
 
-def peers(objects: Objects, vpc: str) -> set[str]:
+def peer_vpcs(objects: Objects, vpc: str) -> set[str]:
     """Return the Vpcs that a VpcPeering connects to `vpc`."""
     return {peering.spec.peer_of(vpc) for peering in objects.referring(VpcPeering, Key("Vpc", vpc))} - {""}
 
 
-def links(objects: Objects, vpc: str) -> list[Key]:
+def connection_keys(objects: Objects, vpc: str) -> list[Key]:
     """Return the keys of the VpcPeerings and TransitGatewayAttachments of `vpc`."""
     key = Key("Vpc", vpc)
     return [
@@ -21,14 +21,18 @@ def links(objects: Objects, vpc: str) -> list[Key]:
     ]
 
 
-def places(objects: Objects, vpc: str) -> list[Key]:
+def connected_places(objects: Objects, vpc: str) -> list[Key]:
     """Return the keys of `vpc` itself, of its peer Vpcs, and of the TransitGatewayRouteTables that it uses.
 
     The CIDRs that `Objects.ranges` indexes under these keys must not overlap a new CIDR of `vpc`.
     """
     key = Key("Vpc", vpc)
     tables = (attachment.tables for attachment in objects.referring(TransitGatewayAttachment, key))
-    return [key, *(Key("Vpc", peer) for peer in sorted(peers(objects, vpc))), *sorted(set().union(*tables))]
+    return [
+        key,
+        *(Key("Vpc", peer) for peer in sorted(peer_vpcs(objects, vpc))),
+        *sorted(set().union(*tables)),
+    ]
 
 
 def vpcs_at(objects: Objects, place: Key) -> Iterator[str]:

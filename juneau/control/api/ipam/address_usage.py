@@ -16,7 +16,7 @@ Pod of a small Subnet would be one.
 """
 
 
-def state(owner: Subnet | Vpc, usage: AddressUsage) -> Condition:
+def availability_condition(owner: Subnet | Vpc, usage: AddressUsage) -> Condition:
     """Return the condition AddressesAvailable for this usage. It is False once 80 % (`_ALMOST_FULL`) of the
     addresses are in use. Its reason is then AlmostFull, or Exhausted if none is free.
 

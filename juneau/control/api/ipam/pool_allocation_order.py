@@ -22,8 +22,8 @@ class PoolValues:
         """The first and the last value of each range."""
         self._excluded: frozenset[int] = frozenset()
         if self._is_ip and spec.ip is not None:
-            self._ranges = [_usable(cidr) for cidr in spec.ip.cidrs]
-            self._excluded = frozenset(map(_number, spec.ip.excluded))
+            self._ranges = [_usable_range(cidr) for cidr in spec.ip.cidrs]
+            self._excluded = frozenset(map(_address_as_int, spec.ip.excluded))
         elif spec.number is not None:
             self._ranges = [(spec.number.min, spec.number.max)]
 
@@ -47,7 +47,7 @@ class PoolValues:
         """Return the position of `value`, even if it is excluded. Return None if it is in no range of the
         pool.
         """
-        number = _number(value.ip) if value.ip else value.number
+        number = _address_as_int(value.ip) if value.ip else value.number
         if bool(value.ip) != self._is_ip:
             return None
         before = 0
@@ -80,7 +80,7 @@ def endpoint_values(cidrs: tuple[IPv4Network, ...]) -> PoolValues:
     return PoolValues(AllocationPoolSpec(type="ip", ip=endpoint_range(cidrs)))
 
 
-def _number(address: str) -> int:
+def _address_as_int(address: str) -> int:
     """Return the address as a number; -1, which is in no pool, if the text is not a valid address."""
     try:
         return int(IPv4Address(address))
@@ -88,7 +88,7 @@ def _number(address: str) -> int:
         return -1
 
 
-def _usable(cidr: IPv4Network) -> tuple[int, int]:
+def _usable_range(cidr: IPv4Network) -> tuple[int, int]:
     first = int(cidr.network_address)
     last = int(cidr.broadcast_address)
     return (first, last) if cidr.prefixlen >= _ALL_USABLE else (first + 1, last - 1)

@@ -18,20 +18,20 @@ class NormalizedCidr(NamedTuple):
         return f"{field}: {self.written} is stored as {self.stored}"
 
 
-def corrections(written: Mapping[str, Any], resource: Resource) -> Iterator[NormalizedCidr]:
+def find_normalized_cidrs(written: Mapping[str, Any], resource: Resource) -> Iterator[NormalizedCidr]:
     """Yield each CIDR whose text in the manifest `written` differs from its form in the parsed `resource`.
     Only the specs of juneau's own kinds are compared.
     """
     if isinstance(resource, CustomResource):
-        yield from _compare(written.get("spec"), resource.to_json().get("spec"), ("spec",))
+        yield from _find_changed_strings(written.get("spec"), resource.to_json().get("spec"), ("spec",))
 
 
-def _compare(written: Any, stored: Any, path: tuple[int | str, ...]) -> Iterator[NormalizedCidr]:
+def _find_changed_strings(written: Any, stored: Any, path: tuple[int | str, ...]) -> Iterator[NormalizedCidr]:
     if isinstance(written, dict) and isinstance(stored, dict):
         for key in written.keys() & stored.keys():
-            yield from _compare(written[key], stored[key], (*path, key))
+            yield from _find_changed_strings(written[key], stored[key], (*path, key))
     elif isinstance(written, list) and isinstance(stored, list):
         for index, pair in enumerate(zip(written, stored, strict=False)):
-            yield from _compare(*pair, (*path, index))
+            yield from _find_changed_strings(*pair, (*path, index))
     elif isinstance(written, str) and written != stored:
         yield NormalizedCidr(path, written, stored)

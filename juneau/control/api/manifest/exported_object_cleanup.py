@@ -19,7 +19,7 @@ from juneau.control.api.resources import (
 )
 
 LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
-_OF_THE_STORE: Final = (
+_METADATA_SET_BY_STORE: Final = (
     "uid",
     "resourceVersion",
     "generation",
@@ -55,15 +55,17 @@ def as_written(resource: R) -> R:
         metadata.pop("annotations", None)
     if is_export(resource):
         data.pop("status", None)
-        data["metadata"] = {key: value for key, value in metadata.items() if key not in _OF_THE_STORE}
+        data["metadata"] = {
+            key: value for key, value in metadata.items() if key not in _METADATA_SET_BY_STORE
+        }
         if isinstance(resource, Service):
-            _release_address(data.get("spec", {}), applied)
+            _remove_allocated_cluster_ip(data.get("spec", {}), applied)
         elif isinstance(resource, Pod):
-            _remove_token(data.get("spec", {}))
+            _remove_token_volume(data.get("spec", {}))
     return type(resource).model_validate(data)
 
 
-def _release_address(spec: dict[str, Any], applied: str) -> None:
+def _remove_allocated_cluster_ip(spec: dict[str, Any], applied: str) -> None:
     """Remove the ClusterIP from `spec`, because elsewhere it may be taken or out of range. It stays if the
     Service is headless, or if the author chose it in `applied`, the JSON that `kubectl apply` recorded.
     """
@@ -76,7 +78,7 @@ def _release_address(spec: dict[str, Any], applied: str) -> None:
         spec.pop("clusterIP", None)
 
 
-def _remove_token(spec: dict[str, Any]) -> None:
+def _remove_token_volume(spec: dict[str, Any]) -> None:
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
     for holder, field in ((spec, "volumes"), *((container, "volumeMounts") for container in containers)):
         if field in holder:
@@ -95,11 +97,11 @@ def is_recreated_by_controller(resource: Resource, others: Container[Key]) -> bo
         is_api_server = (resource.namespace, resource.name) == (DEFAULT_NAMESPACE, "kubernetes")
         return is_api_server or (isinstance(resource, EndpointSlice) and bool(resource.owners))
     if isinstance(resource, Pod):
-        return any(_workload(resource, owner.kind, owner.name) in others for owner in resource.owners)
+        return any(_workload_key(resource, owner.kind, owner.name) in others for owner in resource.owners)
     return type(resource) in ALL and type(resource) not in USER_KINDS
 
 
-def _workload(pod: Pod, kind: str, name: str) -> Key:
+def _workload_key(pod: Pod, kind: str, name: str) -> Key:
     """Return the key of the workload that a Pod's owner stands for.
 
     On a cluster, a Deployment creates its Pods through a ReplicaSet, whose name is that of the Deployment and

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from juneau.control.api.resources import Resource
 
-_LISTED: Final = 25
+_MAX_LISTED_NAMES: Final = 25
 
 
 class Problem(NamedTuple):
@@ -52,10 +52,10 @@ class Manifest(NamedTuple):
 
 def did_you_mean(wrong: str, known: Sequence[str]) -> str:
     """Return a hint for a misspelt name. It suggests the most similar known name or, if none is close, lists
-    the first 25 (`_LISTED`) known names.
+    the first 25 (`_MAX_LISTED_NAMES`) known names.
     """
     close = difflib.get_close_matches(wrong, known, n=1)
     if close:
         return f"did you mean {close[0]}?"
-    more = ", …" if known[_LISTED:] else ""
-    return f"known: {', '.join(known[:_LISTED]) or 'none'}{more}"
+    more = ", …" if known[_MAX_LISTED_NAMES:] else ""
+    return f"known: {', '.join(known[:_MAX_LISTED_NAMES]) or 'none'}{more}"

@@ -9,7 +9,7 @@ from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest
 
 
-def in_order(manifests: Sequence[Manifest]) -> list[Manifest]:
+def in_creation_order(manifests: Sequence[Manifest]) -> list[Manifest]:
     """Return the manifests in creation order.
 
     Services with a fixed ClusterIP precede the other Services, so that none of those is allocated that

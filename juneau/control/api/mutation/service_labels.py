@@ -11,7 +11,7 @@ from typing import Final
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import ANNOTATION, Namespace, Resource, Service, Subnet
 from juneau.control.api.resources.core import VPC_OF_SUBNET
-from juneau.control.api.watch_selectors import VPC_LABEL, label_of
+from juneau.control.api.watch_selectors import VPC_LABEL, vpc_label_value
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.tenant_trust import TRUSTING, Tenancy
 
@@ -40,7 +40,7 @@ def mutate_service(
             wanted.pop(VPC_LABEL, None)
         # When an EndpointSlice gets the label later, nodes may lose its backends for a moment.
         elif before is None or before.awaited_subnet or VPC_LABEL in before.metadata.labels | labels:
-            wanted[VPC_LABEL] = label_of(service.vpc)
+            wanted[VPC_LABEL] = vpc_label_value(service.vpc)
     else:
         wanted = {key: value for key, value in labels.items() if (key, value) != (PROXY_NAME, _OURS)}
         wanted.pop(VPC_LABEL, None)

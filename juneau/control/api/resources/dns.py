@@ -45,13 +45,13 @@ _IS_RESERVED: Final = " || ".join(
 )
 
 
-def _record_name(name: str) -> str:
+def _validate_record_name(name: str) -> str:
     if name != APEX and not DNS_NAME.fullmatch(name):
         raise ValueError(f"{name!r} is neither {APEX} nor a name in lower case, such as www or a.b")
     return name
 
 
-def _ip(value: object) -> object:
+def _require_text_or_address(value: object) -> object:
     if not isinstance(value, str | IPv4Address):
         raise ValueError(f"{value!r} is not an IPv4 address")
     return value
@@ -59,12 +59,12 @@ def _ip(value: object) -> object:
 
 RecordName: TypeAlias = Annotated[
     str,
-    AfterValidator(_record_name),
+    AfterValidator(_validate_record_name),
     WithJsonSchema({"type": "string", "maxLength": 253, "pattern": f"^({APEX}|{DNS_NAME.pattern})$"}),
 ]
 Ip: TypeAlias = Annotated[
     IPv4Address,
-    BeforeValidator(_ip),
+    BeforeValidator(_require_text_or_address),
     WithJsonSchema({"type": "string", "maxLength": 15}),
     CelRule("isIP(self) && ip(self).family() == 4", "must be an IPv4 address"),
 ]
@@ -92,7 +92,7 @@ class DNSZone(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.private_dns:zone",
+        admission="juneau.control.api.admission.private_dns:validate_zone",
         controller="juneau.control.controllers.dns:DNSZoneController",
         user_role="juneau-networks",
         references=(ReferenceField("spec.vpc", "Vpc", lambda z: (z.spec.vpc,), "refuse", required=True),),
@@ -198,7 +198,7 @@ class DNSRecord(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.private_dns:record",
+        admission="juneau.control.api.admission.private_dns:validate_record",
         controller="juneau.control.controllers.dns:DNSRecordController",
         user_role="juneau-networks",
         references=(

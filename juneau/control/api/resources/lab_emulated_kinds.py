@@ -14,19 +14,19 @@ from juneau.control.api.resources.core import CoreCondition, PodSpec
 from juneau.control.api.resources.meta import AGE, BuiltinResource, Column, LenientModel, ObjectMeta
 
 
-def _base64(text: str) -> str:
+def _validate_base64(text: str) -> str:
     try:
-        _decoded(text)
+        _decode_base64(text)
     except ValueError:
         raise ValueError("not base64 (a Secret takes plain text in stringData)") from None
     return text
 
 
-def _decoded(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     return base64.b64decode(text.replace("\n", "").replace("\r", ""), validate=True)
 
 
-Base64: TypeAlias = Annotated[str, AfterValidator(_base64)]
+Base64: TypeAlias = Annotated[str, AfterValidator(_validate_base64)]
 Count: TypeAlias = Annotated[int, Field(ge=0)]
 
 
@@ -41,7 +41,7 @@ class ConfigMap(BuiltinResource):
 
     @property
     def content(self) -> dict[str, bytes]:
-        return _content(self.binary_data, self.data)
+        return _merge_as_bytes(self.binary_data, self.data)
 
 
 class Secret(BuiltinResource):
@@ -56,11 +56,13 @@ class Secret(BuiltinResource):
 
     @property
     def content(self) -> dict[str, bytes]:
-        return _content(self.data, self.string_data)
+        return _merge_as_bytes(self.data, self.string_data)
 
 
-def _content(encoded: dict[str, str], plain: dict[str, str]) -> dict[str, bytes]:
-    return {key: _decoded(text) for key, text in encoded.items()} | {k: v.encode() for k, v in plain.items()}
+def _merge_as_bytes(encoded: dict[str, str], plain: dict[str, str]) -> dict[str, bytes]:
+    return {key: _decode_base64(text) for key, text in encoded.items()} | {
+        k: v.encode() for k, v in plain.items()
+    }
 
 
 class TemplateMeta(LenientModel):

@@ -43,19 +43,19 @@ _SUBDOMAIN: Final = re.compile(
 )
 
 
-def _subdomain(name: str) -> str:
+def _validate_subdomain(name: str) -> str:
     if not _SUBDOMAIN.fullmatch(name):
         raise ValueError(f"{name!r} is not a DNS-1123 name (lower-case letters, digits, '-' and '.')")
     return name
 
 
-def _label(name: str) -> str:
+def _validate_dns_label(name: str) -> str:
     if not _LABEL.fullmatch(name):
         raise ValueError(f"{name!r} is not a DNS-1123 label (at most 63 lower-case letters, digits and '-')")
     return name
 
 
-def _dns_name(name: str) -> str:
+def _validate_dns_name(name: str) -> str:
     if not DNS_NAME.fullmatch(name) or len(name) > 253:
         raise ValueError(
             f"{name!r} is not a DNS name in lower case without a final dot, such as db.shop.internal"
@@ -63,9 +63,9 @@ def _dns_name(name: str) -> str:
     return name
 
 
-def _dns_name_or_wildcard(name: str) -> str:
+def _validate_dns_name_or_wildcard(name: str) -> str:
     if "*" not in name:
-        return _dns_name(name)
+        return _validate_dns_name(name)
     if not DNS_NAME.fullmatch(name.removeprefix("*.")) or len(name) > 253:
         raise ValueError(
             f"{name!r} is not a wildcard such as *.example.com: '*.' and a DNS name in lower case without a "
@@ -74,14 +74,14 @@ def _dns_name_or_wildcard(name: str) -> str:
     return name
 
 
-def _host_address(value: object) -> IPv4Address:
+def _parse_host_address(value: object) -> IPv4Address:
     try:
         return IPv4Address(str(value))  # as text, because a number would be taken for an address
     except ValueError:
         raise ValueError(f"{value!r} is not an IPv4 address (write it as 192.0.2.50)") from None
 
 
-def _cidr(value: object) -> IPv4Network:
+def _parse_cidr(value: object) -> IPv4Network:
     """Parse a CIDR and clear its host bits, as the mutating webhook does: `10.240.0.5/24` becomes
     `10.240.0.0/24`.
     """
@@ -123,7 +123,7 @@ IMMUTABLE: Final = CelRule(
 )
 
 
-def prefix_in(allowed: range) -> CelRule:
+def prefix_length_rule(allowed: range) -> CelRule:
     """Return a rule that allows only CIDRs with these prefix lengths."""
     text = f"/{allowed[0]} to /{allowed[-1]}"
     length = "cidr(self).prefixLength()"
@@ -137,27 +137,27 @@ def prefix_in(allowed: range) -> CelRule:
 LIST_BY_TYPE: Final = {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]}
 LIST_WITHOUT_DUPLICATES: Final = {"x-kubernetes-list-type": "set"}
 
-Subdomain: TypeAlias = Annotated[str, AfterValidator(_subdomain)]
+Subdomain: TypeAlias = Annotated[str, AfterValidator(_validate_subdomain)]
 Label: TypeAlias = Annotated[
     str,
-    AfterValidator(_label),
+    AfterValidator(_validate_dns_label),
     WithJsonSchema({"type": "string", "maxLength": 63, "pattern": f"^{_LABEL.pattern}$"}),
 ]
 DnsName: TypeAlias = Annotated[
     str,
-    AfterValidator(_dns_name),
+    AfterValidator(_validate_dns_name),
     WithJsonSchema({"type": "string", "maxLength": 253, "pattern": f"^{DNS_NAME.pattern}$"}),
 ]
 DnsNameOrWildcard: TypeAlias = Annotated[
     str,
-    AfterValidator(_dns_name_or_wildcard),
+    AfterValidator(_validate_dns_name_or_wildcard),
     WithJsonSchema(
         {"type": "string", "maxLength": 253, "pattern": rf"^{DNS_NAME.pattern}$|^\*\.{DNS_NAME.pattern}$"}
     ),
 ]
 Cidr: TypeAlias = Annotated[
     IPv4Network,
-    BeforeValidator(_cidr),
+    BeforeValidator(_parse_cidr),
     WithJsonSchema({"type": "string", "maxLength": 18}),
     CelRule(
         # As text: Kubernetes 1.31 cannot estimate the cost of comparing two CIDRs or addresses.
@@ -168,7 +168,7 @@ Cidr: TypeAlias = Annotated[
 _OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 HostAddress: TypeAlias = Annotated[
     IPv4Address,
-    BeforeValidator(_host_address),
+    BeforeValidator(_parse_host_address),
     WithJsonSchema({"type": "string", "maxLength": 15, "pattern": rf"^{_OCTET}(\.{_OCTET}){{3}}$"}),
 ]
 Name: TypeAlias = Annotated[str, Field(min_length=1, max_length=253)]

@@ -30,12 +30,12 @@ gateway without it: see decisions 0059 and 0100.
 """
 
 
-def _domain(text: str) -> str:
+def _validate_domain_pattern(text: str) -> str:
     parse_with_ports(text)
     return text
 
 
-_Domain: TypeAlias = Annotated[str, Field(max_length=262), AfterValidator(_domain)]
+_Domain: TypeAlias = Annotated[str, Field(max_length=262), AfterValidator(_validate_domain_pattern)]
 
 
 class NATGatewaySpec(StrictModel):
@@ -80,7 +80,7 @@ class NATGateway(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.nat_gateways:gateway",
+        admission="juneau.control.api.admission.nat_gateways:validate_nat_gateway",
         controller="juneau.control.controllers.nat_gateway:NATGatewayController",
         user_role="juneau-networks",
         references=(ReferenceField("spec.vpc", "Vpc", lambda g: (g.spec.vpc,), "refuse", required=True),),

@@ -14,7 +14,7 @@ _UNITS: Final = {"": Fraction(1), "m": Fraction(1, 1000)} | {
 }
 
 
-def quantity(value: object) -> Fraction:
+def parse_quantity(value: object) -> Fraction:
     """Return the number that a quantity such as 500m stands for. Raise ValueError if `value` is not a
     quantity.
     """

@@ -35,5 +35,5 @@ UNKNOWN_TYPE: Final = "UnknownType"
 """The reason of a route whose type the controller does not know. The status lists it as a blackhole."""
 
 
-def explain(field: str, value: str) -> str:
+def unknown_value_message(field: str, value: str) -> str:
     return f"its {field} {value!r} is unknown to this release: upgrade juneau"

@@ -31,7 +31,7 @@ from juneau.control.api.resources.meta import (
     Registration,
     Status,
     StrictModel,
-    prefix_in,
+    prefix_length_rule,
 )
 from juneau.control.api.resources.unknown_values import EXTENSIBLE
 from juneau.model.caller_addresses import LOOKUP
@@ -98,7 +98,7 @@ class VpcService(StrictModel):
 
 class EndpointPool(StrictModel):
     cidrs: Annotated[
-        tuple[Annotated[Cidr, prefix_in(POOL_PREFIX)], ...],
+        tuple[Annotated[Cidr, prefix_length_rule(POOL_PREFIX)], ...],
         Field(min_length=1, max_length=64, json_schema_extra=LIST_WITHOUT_DUPLICATES),
         _NO_OVERLAPS,
     ]
@@ -128,7 +128,7 @@ class VpcSpec(StrictModel):
     """IPv4 addresses that only the NATGateways of this Vpc may use as their egressAddress. Something else,
     such as keepalived or a cloud, must assign each of these addresses to one node."""
     routed_cidrs: Annotated[
-        tuple[Annotated[Cidr, prefix_in(ROUTED_PREFIX)], ...],
+        tuple[Annotated[Cidr, prefix_length_rule(ROUTED_PREFIX)], ...],
         Field(alias="routedCIDRs", max_length=8, json_schema_extra=LIST_WITHOUT_DUPLICATES),
     ] = ()
     """Only for Vpc default: IPv4 CIDRs that your network does not use, and that nodes route to juneau.
@@ -218,7 +218,7 @@ class Vpc(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.vpcs_subnets_route_tables:vpc",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:validate_vpc",
         controller="juneau.control.controllers.vpc:VpcController",
         controller_verbs=("create",),
         user_role="juneau-networks",
@@ -243,7 +243,7 @@ class Vpc(CustomResource):
 class SubnetSpec(StrictModel):
     vpc: Annotated[Name, IMMUTABLE]
     """The Vpc that the Subnet belongs to."""
-    cidr: Annotated[Cidr, prefix_in(SUBNET_PREFIX), IMMUTABLE]
+    cidr: Annotated[Cidr, prefix_length_rule(SUBNET_PREFIX), IMMUTABLE]
     """The addresses of the Subnet, as an IPv4 CIDR."""
     route_table: OptionalName = ""
     """A RouteTable of the same Vpc. Default: the main table of the Vpc."""
@@ -319,7 +319,7 @@ class Subnet(CustomResource):
         *REASON_AND_AGE,
     )
     registration: ClassVar[Registration] = Registration(
-        admission="juneau.control.api.admission.vpcs_subnets_route_tables:subnet",
+        admission="juneau.control.api.admission.vpcs_subnets_route_tables:validate_subnet",
         controller="juneau.control.controllers.subnet:SubnetController",
         controller_verbs=("create",),
         user_role="juneau-networks",
