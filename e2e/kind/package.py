@@ -5,6 +5,14 @@ the package's requirements are the same. Each PIN, such as `pydantic==2.12.0`, i
 A service imports those instead of its own copies, so they constrain its dependencies.
 
 It runs in the Dockerfile's stage `service-installer`, which has only the standard library and `oci_archive`.
+
+An author runs `make kind-up SERVICE=…` after each edit, and in CI, so it must repeat little. That is why the
+dependencies are a layer of their own, with bytecode. The layer is kept in a volume and not in the build
+cache, because a build would record the credentials in PIP_INDEX_URL. The pins come from the image and not
+from constraints.txt, which also pins what only our tests use, and may be of another commit than JUNEAU_IMAGE.
+
+Mounting the package into the nodes and reloading it would be faster. But that would test neither the
+installation nor the upgrade, and a lab already has `--reload`.
 """
 
 from __future__ import annotations

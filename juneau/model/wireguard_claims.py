@@ -2,7 +2,16 @@
 
 WireGuard gives an address to exactly one key. But the Node object of a dead machine may still name an address
 that a live one now has. So each claim has a number, its turn, and the highest turn wins. A live node raises
-its turn until it wins. See decision 0124.
+its turn until it wins.
+
+A daemon writes its claim into an annotation of its Node, as `PUBLIC_KEY TURN HELD_EGRESS_ADDRESSES…`, and so
+also claims the Node's InternalIP. Daemons watch Nodes anyway, so this needs no new kind and no controller.
+The one rule covers a reused InternalIP, a renamed node, and a dead holder of an egress address. The Node's
+condition `Ready` would not do, because it changes only after most of a minute.
+
+Admission lets only a node's own daemon set the annotation, also while encryption is off. It cannot check an
+annotation that is older than its policy. So a daemon corrects the annotation of its Node, and `audit` names a
+key on a Node without a daemon.
 """
 
 from __future__ import annotations

@@ -15,6 +15,18 @@ we cannot tell which one is the user's, and refuse both.
 A module comes from the handler's own directory or the working directory, and a package is admitted as a
 whole. A data file is needed if the statement opens it with `open` or `pathlib`, and spells out its path from
 the working directory or from the module's.
+
+We rejected these alternatives:
+
+- Making the working directory read-only would defeat the purpose of a build job.
+- Making only the imported files read-only is not enough. The next run may import a file that this run only
+  looked for, as uvicorn looks for `uvloop`.
+- A record of the files that earlier runs saw would be exact. But it needs a place that lasts, which CI jobs
+  and the user `nobody` lack, and it must survive a run that is killed.
+- Refusing each run in which an import fails would forbid `try: import ujson`.
+
+A path hook decides about imports, and the audit hook refuses every other way to the file. So an import rule
+that we have overlooked fails closed.
 """
 
 from __future__ import annotations

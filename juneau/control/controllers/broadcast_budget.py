@@ -1,7 +1,15 @@
-"""A rate limit for writes that reach every node, although no node needs them. See decision 0102.
+"""A rate limit for writes that reach every node, although no node needs them.
 
 Every node watches all Subnets and Vpcs, so one write costs the API servers an event for each node. That cost
 is the cluster's, and so all objects share one budget. They take turns in the order in which they asked.
+
+Such writes are a Subnet's counts of addresses, and its record of addresses for a restore. Both stay in the
+Subnet, because programs and backups of earlier releases look for them there. A limit for each Subnet would
+not help, because the Pod starts of a large cluster are spread over many Subnets.
+
+Conditions do not wait, because a Subnet that fills up needs somebody's attention. Records and large changes
+wait at most a minute, even beyond the budget, because a backup that lacks an address is worse than an event
+for each node. The queue is only in memory, since a new leader finds all differences again.
 """
 
 from __future__ import annotations

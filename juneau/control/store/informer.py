@@ -12,6 +12,13 @@ While the store is unavailable, the cache keeps its content: an error must never
 
 A kind has one watch for each of its selectors. A `Selector` matches all objects, those on one node, those
 whose label `juneau.loutres.me/in-vpc` (their Vpc) has one of some values, or those without that label.
+
+After a restore of etcd without a revision bump, the informer's revision is in the API server's future. The
+server accepts a watch from there, and then stays silent. So after a failed request, the informer reads the
+current revision, with a list of one object. Listing everything would be certain, but would turn every network
+fault into a full list by all nodes. The price is that the informer notices such a restore only if the
+revision is still lower than before when it reconnects. A node also notices it when a new Pod's policies
+differ from those that it knows.
 """
 
 from __future__ import annotations

@@ -17,6 +17,15 @@ Each of these imports only those below it, except for types. The other modules a
 
 A leading underscore marks what is private to this package. Its modules use such members of a connection, a
 listener and the layer; no other code does.
+
+The files follow the parts of the RFC, so that each rule has one place. As in Linux, protocol steps are
+functions and not methods, which leaves the methods of `TcpConnection` for the calls of the application. There
+are no separate fast paths for sending: each would save tenths of a microsecond, and repeat all rules for
+sending.
+
+A client may queue as many bytes as are still free in its VPC's quota (a dynamic threshold). So one client
+that fills its queue gets half of the quota, two get a third each, and nobody has to configure a limit for
+each client.
 """
 
 from juneau.deprecated import forward

@@ -5,7 +5,21 @@ plugin: `juneau-cni`, which delegates to the plugins of the next one. Name and v
 plugins find the state that they have stored under them, before and after juneau is installed.
 
 A configuration whose plugin the runtime cannot find stops all new Pods of the node. So nothing is written
-without evidence that the runtime looks in the directory that we were given (decision 0110).
+without evidence that the runtime looks in the directory that we were given.
+
+The evidence is that the cluster's own first plugin is in that directory. The runtime's configuration would be
+better evidence, but each runtime and distribution keeps it in another place and format, and the daemon would
+need more of the host's files. A runtime may search several directories, so the chart value
+`node.trustCniBinDir` overrides the check.
+
+If our plugin and configuration are both installed already, the directory is not judged: removing a
+configuration that works would start tenants' Pods in the cluster network. Helm's hooks use the host's
+network, so an upgrade can repair a node on which no other Pod starts.
+
+A service mesh's installer may add its plugin to our file, rewrite the file in its own format, and watch it.
+So we compare the file as JSON; comparing text would make both programs write for ever. A plugin that is in
+both our file and the cluster's runs from ours, because there it also sees the Pods of Subnets, and its
+installer would only add it again.
 """
 
 from __future__ import annotations

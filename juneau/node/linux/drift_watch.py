@@ -3,6 +3,9 @@
 Other programs may remove them, so the daemon looks twice a second. To read them each time would be the
 largest cost of an idle node. But the kernel announces each change of a link, address, route or ip rule, and
 counts the transactions of nftables. While it reports nothing, the result of the last check still holds.
+
+The daemon still reads everything every 10 s, and each time if it cannot watch. Simply looking less often
+would leave a node without its firewall for longer.
 """
 
 from __future__ import annotations

@@ -4,7 +4,18 @@ Any write can fail, as when memory is short, and other programs remove what we h
 kernel lacks something that the node needs, and the cure is to write it again.
 
 So an owner of rules only says how to check them, and how to write what it wants now. The keeper knows them
-before their first write, and `restore` treats a failed write like missing rules. See decision 0107.
+before their first write, and `restore` treats a failed write like missing rules.
+
+If each owner retried in its own way, some case would always be missed. An owner may still make a small change
+itself, such as one element of a set, and fall back to the whole write. There is one record of failures, which
+`/readyz`, a lab, a takeover and a new Pod all read. A lab gives up only after three failures in a row.
+
+Rules are not touched before their first write: until a new daemon has read the cluster, the rules of the
+previous daemon are better than its own.
+
+The daemon does not exit to get a retry, because a restart would also stop what works. It exits only if it
+cannot set up `juneau0` at its start. A worker that had to start without a network is replaced once its rules
+exist.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""What a node has applied, for `kubectl juneau audit`, which compares it with the API server's objects."""
+"""What a node has applied, for `kubectl juneau audit`, which compares it with the API server's objects.
+
+`audit` asks the nodes, and they do not report by themselves: a status with each node's versions would cause a
+write by every node for every change. A node answers with the versions in its cache, and with what differs
+between its view and a view that it builds anew. It compares its maps with the view by itself, every 30
+seconds.
+"""
 
 from __future__ import annotations
 

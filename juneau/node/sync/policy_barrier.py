@@ -1,4 +1,23 @@
-"""Delays a new Pod until the node enforces all policies that are older than the Pod (decision 0041)."""
+"""Delays a new Pod until the node enforces all policies that are older than the Pod.
+
+Kubernetes does not order the watches of different kinds, so a node can learn of a Pod before a NetworkPolicy
+that was created earlier. Before the node connects a Pod for the first time, it therefore lists the policies
+of the Pod's namespace, with a consistent read. The Pod waits until the node has applied these versions, and
+the deletion of all others. A watch could not prove that it is current: bookmarks come once a minute, and a
+connection can be silent for 20 seconds before it counts as dead.
+
+The list has only the metadata of one namespace, so its cost does not depend on other tenants. The policies
+themselves still arrive by the watch, because a policy from the list could bring back one that the watch has
+just deleted. If the node has the listed versions, the Pod starts even while the watch is down.
+
+Without a response, the Pod does not start, and its Events say why. A running Pod never waits: its
+NetworkEndpoint is `Ready`, so a restarted daemon connects it at once.
+
+The labels of peers stay eventually consistent, because a list of all Namespaces for each Pod would be too
+costly. These labels never decide whether a Pod is isolated, and an unknown Namespace matches no requirement
+of a selector. But if the Pod's namespace has policies, the Pod also waits while the watch of Namespaces is
+known to be down, and until the node has applied the changes of Namespace labels that are in its queue.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Reads the TAP, one batch per queue and event loop iteration; reattaches if the device fails."""
+"""Reads the TAP, one batch per queue and event loop iteration; reattaches if the device fails.
+
+Waking a sleeping CPU, with cold caches, takes longer than the work for a small packet. So when a batch comes
+within 200 µs of the previous batch, the event loop busy-polls for the next one, by default for 100 µs. That
+is the time in which a peer on the same machine answers; with 50 µs, many replies come just too late. When
+polling finds a frame, only that frame is read, because a second frame is unlikely, and another read would
+delay the reply.
+
+The price is that polling takes two thirds of a CPU if a packet comes every 150 µs. Unlike with
+`SO_BUSY_POLL`, only one process spends this CPU time. Infrequent packets never start polling.
+"""
 
 from __future__ import annotations
 

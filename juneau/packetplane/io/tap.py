@@ -2,6 +2,14 @@
 
 The device has several queues, and all frames of a Pod use the same one: a Pod that sends faster than we read
 overflows only its own queue. Everything here uses ioctls, not netlink, and may be called on the event loop.
+
+Any Pod can send 400,000 frames a second, and so fill a queue. BPF chooses among 32 queues by the Pod's
+ifindex, so on a node with more Pods, some share a queue and its losses (`tap.overflow`). A rate limit in BPF
+would not do: no rate suits all Pods, because an ordinary upload without offload already sends 75,000 frames a
+second.
+
+The kernel would let a second process attach to a TAP with several queues. So the TAP's owner also holds an
+interface with a single queue as a lock, which the kernel removes when the process exits.
 """
 
 from __future__ import annotations

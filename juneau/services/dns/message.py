@@ -1,6 +1,19 @@
 """Parsing of DNS queries, and building of answers from records. RFC 1035, 2308, 6891, 8482, 9619.
 
 Of a query, only the header, the question and the OPT record are used. See also `upstream_replies`.
+
+We use dnslib only to display messages, and do not parse with it, for three reasons:
+
+- Replies can be hostile. 4,000 names that lead into one chain of compression pointers keep dnslib 0.9.26 busy
+  for 30 seconds, while all VPCs wait. We follow at most 32 pointers.
+- It is slow. It needs 88 µs to parse and answer a query, whereas we give a cached answer another id in 2 µs.
+  For names in no cache, it takes 2.5 times as long as our whole resolver. dnspython is three times slower
+  still.
+- It is not strict. It accepts names above 255 bytes, trailing bytes and two OPT records, and refuses labels
+  that are not UTF-8. Its `reply()` drops OPT, and always sets AA and RA.
+
+The records of a forwarded reply are copied as bytes, with reduced TTLs. Tests compare our code with
+dnspython.
 """
 
 from __future__ import annotations

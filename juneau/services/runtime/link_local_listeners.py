@@ -3,6 +3,13 @@
 A VPC has one stack, which can bind an address and port only once. But each Subnet has a binding of its own,
 with its settings, limits and counters. So one listener or socket passes each connection or datagram to the
 binding of the Subnet that the client's interface is in.
+
+In BPF, the address is an ordinary virtual address of each Subnet. DNAT to the Subnet's own address would need
+state for each flow.
+
+Cloud SDKs trust whatever answers at their metadata address, so neither a package nor a tenant can claim a
+link-local address. The operator assigns it, with a flag of the node daemon and the webhook. It is not a field
+of a resource, so a rollback leaves nothing behind.
 """
 
 from __future__ import annotations

@@ -1,8 +1,16 @@
-"""The ids of findings, and the file that accepts them. See docs/decisions/0083-fuzzing-in-ci.md.
+"""The ids of findings, and the file that accepts them.
 
 A finding is a bug that the fuzzer reports. Its id is `CHECK:ORIGIN`: the name of the check that has found it,
 such as "leaks", and the cause as far as that check can name it. An accepted finding is known to the user, and
 does not fail the run.
+
+An id names a function and a statement. It cannot name a case, because the shortest case differs between
+seeds, nor a line number, which differs between versions. The function alone would be too coarse: in a small
+handler, one accepted IndexError would hide the next. So the id also has a digest of the statement's names and
+constants. If that statement changes, the run fails until someone looks at it, which is the safer mistake.
+
+An accepted id that no longer occurs does not fail the run. A run only samples the cases, so it cannot prove
+that a bug is gone.
 """
 
 from __future__ import annotations

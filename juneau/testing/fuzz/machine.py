@@ -1,7 +1,19 @@
 """Defines `ServerMachine`, the base class of a Hypothesis state machine that drives a server.
 
-Each example has a forked process with the network and the server. See docs/tools/fuzz-with-hypothesis.md, and
-docs/decisions/0084-fuzzing-with-hypothesis.md.
+Each example has a forked process with the network and the server. See docs/tools/fuzz-with-hypothesis.md.
+
+In the test's process, a server's module-level data would outlast an example, so Hypothesis could neither
+repeat nor shrink it, and an endless loop would stop the test run. The price of the fork is about 40 ms for an
+example, and that rules cannot touch the server or use a client library. `NetworkMachine` allows both.
+
+A web server keeps threads and has frequent timers, so waiting 650 virtual seconds for those threads to end
+would take most of each example. A machine therefore remembers what has stayed without growing, and does not
+wait for that again. It still repeats such an example to see whether the number grows, or one stuck thread
+would pass for a pool of one.
+
+The machine's faults leave the model valid. A cut or a lost packet changes no byte of a stream, and a reset
+follows only a part of a request. After a reset during a reply, every model would have to allow both that the
+command has taken effect and that it has not.
 """
 
 from __future__ import annotations

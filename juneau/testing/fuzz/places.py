@@ -1,8 +1,11 @@
 """Which code of the program a fault hits, so that two bugs with the same symptom are two findings.
 
 A wrong result has no traceback. An offset would not do either, because one bug shows at many. So a further
-run is traced up to the fault, and the finding is named after the code that would have to handle it. See
-docs/decisions/0083-fuzzing-in-ci.md.
+run is traced up to the fault, and the finding is named after the code that would have to handle it.
+
+That code is the statement that has read the incomplete data, or the function that would have to clean up. One
+bug may then give a few findings, which is safer than hiding a second bug. A server's symptoms after mutated
+input get no place, because each mutation takes another branch.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 A session is a client's list of messages and other steps. A case is a session as it is run, possibly cut or
 mutated. The systematic cases of a session are the variations that the fuzzer enumerates rather than draws.
+
+A drawn session is recorded and judged like a session that the user has given. So all checks apply, and
+comparing replies needs no model, at the cost of three or more forks for each example. Hypothesis draws and
+shrinks the session together with its cuts. The fuzzer's own shrinker leaves an unchanged drawn session alone,
+because the result might be a session that the strategy cannot draw.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""Admission rules for endpoint pools with link-local or metadata addresses (decision 0057).
+"""Admission rules for endpoint pools with link-local or metadata addresses.
 
 A Vpc's endpoint pool is the CIDRs from which its VpcEndpoints get addresses. Cloud SDKs trust whatever
 answers at a link-local or metadata address. A pool may have one, because only those who may write Vpcs can
 set it. The rules apply only to what a change adds, so a Vpc with a stored pool can still be edited.
+
+A new link-local pool gets a warning and no refusal, because some clients accept no other address. A pool that
+overlaps juneau's own addresses or a service's is refused, because one address would have two owners.
 """
 
 from __future__ import annotations

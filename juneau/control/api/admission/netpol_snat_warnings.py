@@ -1,7 +1,21 @@
 """Warns of a NetworkPolicy whose namespaceSelector is meant for SNATed clients, which no selector matches.
 
+The usual NetworkPolicy admits an ingress controller by its namespace. In a Vpc, that controller's connections
+arrive from the node's address in `natSourceSubnet`, as do those of node ports and of other Vpcs. If this
+address matched the controller's namespace, the rule would admit every external client too. To tell the
+clients apart, their identity would have to cross the overlay, and every node would have to watch the labels
+of all ordinary Pods. So the address matches no selector, and the warning shows the `ipBlock` rule to add.
+
 The warning does not depend on Services or VpcEndpoints, because charts create policies first. Nor does it
-reveal whether a namespace outside the Vpc exists. See decision 0052.
+reveal whether a namespace outside the Vpc exists.
+
+The price is a needless warning for a label selector that is meant for namespaces of the same Vpc. There is no
+warning if the selector names only namespaces of the Vpc by `kubernetes.io/metadata.name`, or if a policy for
+the same Pods already has the `ipBlock`.
+
+`describe` and `audit` also evaluate the policies for each backend of a published Service. They report only a
+backend that denies SNATed clients at every port, because a single port, such as one for metrics, is often
+closed on purpose.
 """
 
 from __future__ import annotations

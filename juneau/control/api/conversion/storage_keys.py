@@ -1,8 +1,23 @@
-"""The key under which services store a Vpc's data. See decision 0099.
+"""The key under which services store a Vpc's data.
 
 The key is the Vpc's first uid. A restore from a backup gives the Vpc a new uid and no status, so the key is
 recorded in an annotation, as `KEY.CHECKSUM`. The checksum covers the Vpc's name. So a copy under another name
 gets a new key, even if its author has replaced the name throughout the file.
+
+A name or an id would not do, because a later Vpc may get the same ones. Without a record, the key is the
+current uid. So data that services have stored under the uid needs no migration, and no node waits for the
+controller.
+
+The checksum guards against accidents. It is no signature, because the secret would have to survive the
+restore too. Admission refuses the key of an existing Vpc, but whoever may create Vpcs can restore a deleted
+Vpc, and so reach its data.
+
+Admission undoes a change of the record, so that the data of a running service never changes its owner. A
+refusal would break `kubectl replace`, because a manifest lacks the annotation.
+
+The annotation has the prefix `storage.juneau.loutres.me/`, because the webhook of 0.6.0 refuses unknown
+annotations under `juneau.loutres.me/`. It would refuse the controller's write during an upgrade, and a backup
+after a rollback. A field in the status would be dropped by that release's schema.
 """
 
 from __future__ import annotations

@@ -1,4 +1,19 @@
-"""Checks that the configured Pod CIDRs cover all ordinary Pods. NAT gateways and the proxy rely on it."""
+"""Checks that the configured Pod CIDRs cover all ordinary Pods. NAT gateways and the proxy rely on it.
+
+NAT gateways and the HTTP proxy must block every range of ordinary Pods. A Subnet's `spec.cidr` cannot say
+that, because it is one immutable range of at most a /16. So the controller writes the ranges from its command
+line into `status.podCIDRs` of Subnet `default`. A correction then restarts no node daemon, and all nodes
+agree.
+
+Nodes block these ranges instead of `spec.cidr`, or a `spec.cidr` that was too wide would stay blocked for
+ever. The controller adds `spec.cidr` to the status while it contains an ordinary Pod that is outside the
+configured ranges, so that a mistake exposes no running Pod. Nodes of earlier releases, and nodes beside an
+earlier controller, block only `spec.cidr`.
+
+Other Pods outside the ranges are only reported. Blocking them one by one would make each start a change on
+every node, and would come too late. A Node's `spec.podCIDRs` is no source of ranges either, because Calico,
+Cilium and the AWS VPC CNI can allocate without it.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,20 @@
 
 Suppose a manifest changes `allow: {a: 1}` to `allow: {}`. Server-side apply, which Helm 4 and Flux use, then
 sends `allow: null` to admission (seen in Kubernetes 1.34). For a service, null may mean that there is no
-allowlist at all. See decision 0135.
+allowlist at all.
+
+Settings have no schema, so the API server would store that null. The webhook changes it into `{}`, but only
+if the stored value is a map with entries. It cannot tell whether the client has written the null on purpose,
+so such a client must apply it a second time, or remove the setting. That errs towards less access.
+
+We rejected these alternatives:
+
+- Dropping all empty maps in the tenant's chart. An emptied allowlist would be gone, and a Subnet would
+  inherit its Vpc's map again.
+- Refusing the change. Helm reuses the values of a failed upgrade, so one refusal would block each later
+  upgrade, including a revocation.
+- Marking each service's settings as atomic in the CRD. Two managers of different settings, such as Helm and
+  kubectl, would begin to conflict.
 """
 
 from __future__ import annotations

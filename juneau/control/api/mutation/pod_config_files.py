@@ -1,6 +1,20 @@
 """Injects the configuration files of services, such as that for NTP, into a new Pod.
 
 An init container writes them into emptyDirs, which are mounted in all containers.
+
+A service that ends TLS needs Pods to trust its CA. Variables such as REQUESTS_CA_BUNDLE replace the CAs that
+a program trusts, so the file must have the public CAs too. Its text may therefore contain `{public_cas}`,
+where the init container puts the CAs of its own image. The default image for such a Pod is Alpine, because
+busybox has no CAs. If the operator's own image lacks them, the init container fails and says why; the Pod
+would otherwise fail later, at each public server.
+
+We rejected three other sources of the public CAs:
+
+- A ConfigMap in each namespace, as trust-manager makes them. Something would have to create it in every
+  namespace, also outside the tenant's chart, and without it Pods would not start.
+- juneau's own image as the default. It often needs a pull secret, which a tenant's namespace lacks.
+- A download from the service. An egress NetworkPolicy, or a service that is down, would keep Pods from
+  starting.
 """
 
 from __future__ import annotations

@@ -2,6 +2,20 @@
 
 Custom resources reject unknown fields, because a misspelt field could silently open or close a network. Start
 with `meta.py`, which has the base classes, and then read `vpc.py`.
+
+A kind that is missing from one of several handwritten lists would fail only on a cluster, or be admitted
+without validation. So each model carries a `Registration`, from which admission, the controllers, deletion
+protection and the chart's lists of kinds are derived. The chart names each kind instead of `*`, so that a new
+permission shows in the diff. The rules around these lists are security decisions, and stay handwritten.
+
+A `Registration` names its code by strings, so a command that only reads resources does not load the
+controllers. Decorators would register a function only once something imports its module, which needs another
+list or a scan of the package. mypy and import-linter do not see the strings, so
+tests/control/test_kind_registration.py checks them.
+
+Two lists stay handwritten, because their order is behaviour: `ALL` is the order of creation, and the node's
+`FEATURES` is the order in which map entries are written. The node's watches and their RBAC rules come from
+the features, because the features read the objects.
 """
 
 from __future__ import annotations

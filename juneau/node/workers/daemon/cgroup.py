@@ -1,4 +1,30 @@
-"""A cgroup for a worker and its child processes. See decisions 0016 and 0137."""
+"""A cgroup for a worker and its child processes. See decision 0016.
+
+On cgroup v2, the daemon and not the kernel kills at a worker's memory limit. The worker's cgroup lies below
+that of the daemon's container. If the kubelet asks for `memory.oom.group`, runc after 1.5.1 gives the
+container's systemd unit `OOMPolicy=kill`. systemd then ends the whole container as soon as the kernel has
+killed any process in it, so one worker would stop the services of all VPCs on the node.
+
+So the worker's limit is `memory.high`, at which the kernel reclaims and throttles, but does not kill. Twice a
+second, the daemon checks whether the group is more than 1 MiB above that limit. Page cache and reclaimable
+slabs do not count, because a worker that writes a large file fills its limit with them. If the group is above
+the limit, the daemon kills the process with the most resident memory, as the kernel would.
+
+`memory.max` is 1.5 times the limit. A worker hardly gets there, because from about 20 % above `memory.high`,
+the kernel makes a thread sleep for 2 s after each 256 KiB. On cgroup v1, which has no `memory.high` and where
+systemd does not watch for such kills, the kernel kills at the limit.
+
+We rejected these alternatives:
+
+- Changing the unit's `OOMPolicy`. The daemon would need the node's D-Bus, and with it all of systemd.
+- Requiring the kubelet's `singleProcessOOMKill`. It changes every Pod of the node, and not every provider
+  lets you set it.
+- `cgroup.kill`. A child process that takes too much would end its worker, and the connections of all VPCs in
+  it.
+- Putting workers' cgroups beside the container's. The container's limits would not cover workers, and the
+  runtime would not remove their groups. That would also avoid systemd's line in the journal for each exec
+  probe, but the line is harmless.
+"""
 
 from __future__ import annotations
 

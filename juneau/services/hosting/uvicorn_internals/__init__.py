@@ -28,4 +28,10 @@ The modules, each with what happens if it no longer fits:
 
 One use is outside this package: `services.caller_middleware` reads `receive.__self__.transport`, because it
 runs in an application's own image. Step 2 covers that name through `connections`, and step 3 its meaning.
+
+A subclass of uvicorn's protocols that does not fit is left out, because it would fail in each request. A
+worker does not refuse to start, because a program that works today would then stop after an upgrade of
+uvicorn. With an upper bound on the version, each release of uvicorn would need a release of juneau, and
+applications that need the newer uvicorn would conflict with it. Trying each patch with requests would delay
+every worker's start, and would need a server of its own.
 """

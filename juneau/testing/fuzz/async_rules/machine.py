@@ -1,4 +1,20 @@
-"""The class `NetworkMachine`, and the decorators for its rules and invariants."""
+"""The class `NetworkMachine`, and the decorators for its rules and invariants.
+
+We have our own `rule`, `initialize` and `invariant`, because Hypothesis keeps the function that its decorator
+was given. So our decorators wrap the method first, and then call those of Hypothesis. A method with
+Hypothesis' own decorator is refused: if it is async, it would pass without running, and otherwise it would
+use the real network. To recognise such a method, we read Hypothesis' private markers, but never change them.
+
+The `TestCase` drops Hypothesis' default deadline. A state machine has none, but `@settings(max_examples=…)`
+brings it back unnoticed, and an example takes longer than 200 ms on a busy machine. The `TestCase` also drops
+the phase `explain`, which traces each line of the simulated network, and then names mostly lines of juneau.
+Finding and shrinking a bug of a small server took 16.7 s of CPU time with that phase, and 3.5 s without
+(three seeds, Python 3.11).
+
+A plain method has no running event loop, not even `__init__`, because blocking clients must run the network
+themselves. `asyncio.get_event_loop` still returns the simulated loop there, as it returns a program's future
+loop before `run_until_complete`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The errors of a `NetworkMachine` that stand for others, and the files of its packet captures."""
+"""The errors of a `NetworkMachine` that stand for others, and the files of its packet captures.
+
+Two exceptions are replaced, because Hypothesis would treat them wrongly. It does not shrink a CancelledError,
+so that becomes an ordinary exception. It does shrink the exception of pytest-timeout, although the timer has
+expired and the next endless loop would hang. So whatever a signal handler raises in a step becomes a
+BaseException, which ends the test.
+"""
 
 from __future__ import annotations
 

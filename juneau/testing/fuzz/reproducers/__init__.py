@@ -2,5 +2,13 @@
 
 Start reading at `assembly`. `hosting`, `connection`, `calls` and `verdicts` may import only the standard
 library and the modules in `assembly._MODULES`, because `assembly` copies their functions into the scripts.
-See docs/decisions/0083-fuzzing-in-ci.md.
+
+A script hosts the server in its own process, because a leak, a hang or a logged exception cannot be seen
+through a socket. It is put together from functions, so that its code is linted, typed and shared with the
+fuzzer. The fuzzer runs each script, because the kernel may order events differently, and a shrunk case may
+not fail there.
+
+Mutated input on real sockets must be safe on a developer's machine. So the script moves the server to a free
+port of loopback, and an audit hook refuses all other traffic of Python's sockets. That guards against
+accidents, and is no sandbox.
 """

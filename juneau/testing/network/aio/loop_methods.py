@@ -38,7 +38,9 @@ class _ServerWithUnlistedLoopback(transports.MachineServer):
     """A server on a host without an IPv6 address that also accepts connections on ::1, but omits that socket
     from `sockets`.
 
-    It is used for a fixed port on all addresses or on "localhost". Decision 0047 gives the reason.
+    It is used for a fixed port on all addresses or on "localhost". A library that has found ::1 connects to
+    its own server there, as aiosmtpd does. The port must be fixed, because on Linux each family gets another
+    ephemeral port.
     """
 
     @property

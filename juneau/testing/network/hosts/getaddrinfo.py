@@ -1,6 +1,15 @@
 """`getaddrinfo` and the other lookups, for the names of simulated hosts, with the results of glibc.
 
 Lookups send no packets. They take no virtual time and do not fail, unless a `LookupImpairment` applies.
+
+IPv6 is opt-in. On Linux, `localhost` usually resolves to `::1` first, and a passive lookup returns `::` too.
+If simulated hosts did that by default, existing tests would open other sockets and send other packets, and a
+seed would no longer reproduce a failure. So these lookups return only IPv4, unless the test gives the host an
+IPv6 address, or the lookup asks for AF_INET6. For the same reason, a simulated link has a random generator
+and a packet order for each family: IPv6 traffic does not change which IPv4 packets are lost or delayed.
+
+Every host still has `::1`, because libraries probe for IPv6 by binding to it, and a server that binds to `::`
+must start.
 """
 
 from __future__ import annotations
@@ -254,7 +263,7 @@ class Resolver:
                 raise _gaierror(socket.EAI_ADDRFAMILY, host)
             return ips, zone
         if _key(host) in ("", "localhost") and family == AF_UNSPEC and AF_INET6 not in configured:
-            family = AF_INET  # decision 0047
+            family = AF_INET  # IPv6 is opt-in; see the module's docstring
         if not host:
             local = (0, ANY_IPV6) if flags & socket.AI_PASSIVE else self._ips["localhost"]
             return _of_family(local, family, 0), 0
