@@ -12,6 +12,7 @@ from cryptography import x509
 from juneau.services import PodIdentity
 from juneau_credential_proxy import host_certificates, rules_file
 from juneau_credential_proxy.credential import Credential, make_credential
+from juneau_credential_proxy.forwarding import Route
 from juneau_credential_proxy.path_rules import RequestPath
 from juneau_credential_proxy.refusal import Reason, Refusal
 from juneau_credential_proxy.rules_file import (
@@ -39,6 +40,10 @@ class Rule:
 
     def allows(self, method: str, path: RequestPath) -> bool:
         return any(each.method == method and each.path.matches(path) for each in self.permissions)
+
+    def route(self) -> Route:
+        credential = self.credential
+        return Route(self.upstream, [(credential.header, credential.value)], credential.masks)
 
 
 @dataclass(slots=True)

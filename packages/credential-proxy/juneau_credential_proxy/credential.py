@@ -8,6 +8,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
+from juneau_credential_proxy.masking import Mask, with_stars
 from juneau_credential_proxy.rules_file import KEY, InvalidEntry, RuleEntry
 
 _SHORTEST_KEY: Final = 8
@@ -20,7 +21,7 @@ class Credential:
     key_file: str
     header: bytes
     value: bytes = field(repr=False)
-    secrets: tuple[bytes, ...] = field(repr=False)
+    masks: tuple[Mask, ...]
     """The forms in which the upstream server gets the key. They are masked in its answers."""
 
 
@@ -41,7 +42,8 @@ def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
 
     if rule.basic_auth is not None:
         encoded = base64.b64encode(rule.basic_auth.encode().replace(KEY.encode(), key))
-        return Credential(rule.key_file, header, b"Basic " + encoded, (encoded.rstrip(b"="), key))
+        masks = with_stars(encoded.rstrip(b"=")), with_stars(key)
+        return Credential(rule.key_file, header, b"Basic " + encoded, masks)
 
     if rule.value is not None:
         template = rule.value
@@ -49,4 +51,4 @@ def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
         template = f"Bearer {KEY}"
     else:
         template = KEY
-    return Credential(rule.key_file, header, template.encode().replace(KEY.encode(), key), (key,))
+    return Credential(rule.key_file, header, template.encode().replace(KEY.encode(), key), (with_stars(key),))

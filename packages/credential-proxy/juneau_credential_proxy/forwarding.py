@@ -1,26 +1,37 @@
-"""Passes one allowed call to its upstream server, with the key, and the answer back to the Pod without it."""
+"""Passes one call to its upstream server, with the key, and the answer back to the client without it."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 import h11
 
-from juneau.services import Draining
-from juneau_credential_proxy.call_log import CallRecord
-from juneau_credential_proxy.configuration import Rule
 from juneau_credential_proxy.headers import Headers, MessageHeaders
 from juneau_credential_proxy.http_connection import ConnectionFailed, HttpConnection
-from juneau_credential_proxy.masking import StreamMasker, mask
+from juneau_credential_proxy.masking import Mask, StreamMasker, mask
 from juneau_credential_proxy.refusal import Reason, Refusal
-from juneau_credential_proxy.request_checks import CheckedRequest
-from juneau_credential_proxy.rules_file import WEBSOCKET
+from juneau_credential_proxy.request_checks import WEBSOCKET, CheckedRequest
+from juneau_credential_proxy.upstream import Upstream
 from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
 
 _UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
 _METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """Where a call goes, and with which credentials."""
+
+    upstream: Upstream
+    headers: Headers = field(repr=False)
+    """They replace the client's headers of the same names. The server gets the client's `Authorization` or
+    `Cookie` only if it is listed here.
+    """
+    masks: tuple[Mask, ...]
+    """Each form in which the server gets a key, with what the client sees of it in the answer."""
 
 
 class Exchange:
@@ -31,21 +42,19 @@ class Exchange:
         client: HttpConnection,
         server: HttpConnection,
         request: CheckedRequest,
-        rule: Rule,
-        record: CallRecord,
-        draining: Draining,
+        route: Route,
+        must_close: Callable[[], bool],
     ) -> None:
         self._client = client
         self._server = server
         self._request = request
-        self._rule = rule
-        self._secrets = rule.credential.secrets
-        self._record = record
-        self._draining = draining
+        self._route = route
+        self._masks = route.masks
+        self._must_close = must_close
         self._client_failure: ConnectionFailed | None = None
 
     async def run(self) -> None:
-        """Raises ConnectionFailed, or Refusal if the server's answer must not reach the Pod."""
+        """Raises ConnectionFailed, or Refusal if the server's answer must not reach the client."""
         self._server.send(self._upstream_request())
         if not self._request.has_body:
             await self._upload()
@@ -67,22 +76,22 @@ class Exchange:
     def may_reuse_server(self) -> bool:
         """Whether the server has surely read the request's body as a body.
 
-        A server that ignores a body may take it for the beginning of the next request. A Pod could use that
-        to make the server store the next request's header, with the key, as the body of a forged request.
+        A server that ignores a body may take it for the beginning of the next request. A client could use
+        that to make the server store the next request's header, with the key, as a forged request's body.
         """
         if not self._request.has_body:
             return True
-        return self._request.method in _METHODS_WITH_BODY and 200 <= (self._record.status or 0) < 300
+        return self._request.method in _METHODS_WITH_BODY and 200 <= (self._client.sent_status or 0) < 300
 
-    # From the Pod to the server
+    # From the client to the server
 
     def _upstream_request(self) -> h11.Request:
         request = self._request
-        credential = self._rule.credential
+        route = self._route
         headers = [
-            (b"Host", self._rule.upstream.host.encode()),
-            *request.headers.passed_on(also_without=credential.header),
-            (credential.header, credential.value),
+            (b"Host", route.upstream.host.encode()),
+            *request.headers.passed_on(also_without=(name for name, _ in route.headers)),
+            *route.headers,
             (b"Accept-Encoding", b"identity"),  # the key could not be found in a compressed answer
             *request.framing,
         ]
@@ -105,7 +114,7 @@ class Exchange:
                 self._client_failure = failure
                 self._server.abort()  # this ends `_answer`, and the server sees an incomplete request
 
-    # From the server to the Pod
+    # From the server to the client
 
     async def _answer(self) -> None:
         while not isinstance(head := await self._server.receive(flushing=self._client), h11.Response):
@@ -113,10 +122,9 @@ class Exchange:
                 await self._relay_websocket(head)
                 return
 
-        self._client.send(self._response_for_pod(head))
-        self._record.status = head.status_code
+        self._client.send(self._response_for_client(head))
 
-        masker = StreamMasker(self._secrets)
+        masker = StreamMasker(self._masks)
         while type(event := await self._server.receive(flushing=self._client)) is h11.Data:
             self._send_body(masker.feed(bytes(event.data)))
         if self._client_failure:
@@ -129,7 +137,7 @@ class Exchange:
         if data:  # an empty chunk would end the body
             self._client.send(h11.Data(data=data))
 
-    def _response_for_pod(self, head: h11.Response) -> h11.Response:
+    def _response_for_client(self, head: h11.Response) -> h11.Response:
         given = MessageHeaders(head.headers.raw_items())
         length = given.get(b"content-length")
         is_chunked = bool(given.get(b"transfer-encoding"))
@@ -140,17 +148,16 @@ class Exchange:
         headers = self._masked(given)
         if length and not is_chunked:
             headers.append((b"Content-Length", length))
-        # In a drain, the Pod's next call must reach the new worker. After an early answer, the rest of the
-        # request's body is in the way of a next call.
-        if self._draining.is_set() or self._client.parser.their_state is h11.SEND_BODY:
+        # After an early answer, the rest of the request's body is in the way of a next call.
+        if self._must_close() or self._client.parser.their_state is h11.SEND_BODY:
             headers.append((b"Connection", b"close"))
         return h11.Response(
-            status_code=head.status_code, reason=mask(head.reason, self._secrets), headers=headers
+            status_code=head.status_code, reason=mask(head.reason, self._masks), headers=headers
         )
 
     def _masked(self, headers: MessageHeaders) -> Headers:
-        secrets = self._secrets
-        return [(mask(name, secrets), mask(value, secrets)) for name, value in headers.passed_on()]
+        masks = self._masks
+        return [(mask(name, masks), mask(value, masks)) for name, value in headers.passed_on()]
 
     # WebSockets
 
@@ -162,9 +169,8 @@ class Exchange:
         self._client.send(
             h11.InformationalResponse(status_code=101, reason=b"Switching Protocols", headers=headers)
         )
-        self._record.status = 101
 
-        async def copy_from_pod() -> None:
+        async def copy_from_client() -> None:
             try:
                 await _copy(self._client, self._server, lambda data: data)
             except ConnectionFailed as failure:
@@ -172,9 +178,9 @@ class Exchange:
                     return  # its last frames may still wait to be read
             self._server.close()  # this ends the other direction
 
-        sending = asyncio.create_task(copy_from_pod())
+        sending = asyncio.create_task(copy_from_client())
         try:
-            await _copy(self._server, self._client, FrameMasker(self._secrets).feed)
+            await _copy(self._server, self._client, FrameMasker(self._masks).feed)
         except InvalidFrame as error:
             raise Refusal(Reason.UPSTREAM, f"the server's WebSocket could hide the key: {error}") from None
         finally:

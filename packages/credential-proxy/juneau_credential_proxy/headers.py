@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from email.utils import formatdate
 from typing import Final, TypeAlias
 
 Headers: TypeAlias = list[tuple[bytes, bytes]]
@@ -33,6 +35,10 @@ def is_reserved(name: bytes) -> bool:
     return bool(_RESERVED.fullmatch(normalized(name)))
 
 
+def date_header() -> tuple[bytes, bytes]:
+    return b"Date", formatdate(usegmt=True).encode()
+
+
 class MessageHeaders:
     """The headers of a request or a response that h11 has parsed."""
 
@@ -47,10 +53,10 @@ class MessageHeaders:
         """Return all values of a header in lower case and joined by commas, or b"" if there is none."""
         return self._values.get(lower_name, b"").lower()
 
-    def passed_on(self, *, also_without: bytes = b"") -> Headers:
+    def passed_on(self, *, also_without: Iterable[bytes] = ()) -> Headers:
         """Return the headers that the other side gets."""
         listed = {name.strip() for name in normalized(self.get(b"connection")).split(b",")}
-        listed.add(normalized(also_without))
+        listed.update(map(normalized, also_without))
 
         passed = []
         for name, value in self._headers:

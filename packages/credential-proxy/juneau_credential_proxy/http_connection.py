@@ -1,4 +1,4 @@
-"""An HTTP/1.1 connection to a Pod or to an upstream server: h11's parser on asyncio's streams."""
+"""An HTTP/1.1 connection to a client or to an upstream server: h11's parser on asyncio's streams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LARGEST_HEAD: Final = 32 * 1024
 """The most bytes of a request line or a status line, the headers, and the empty line after them."""
 END_OF_HEAD: Final = re.compile(b"\n\r?\n")
 BUFFER_BYTES: Final = 64 * 1024
-"""The size of each buffer on a body's way. By default they would hold 3 MiB for a Pod that does not read."""
+"""The size of each buffer on a body's way. By default they hold 3 MiB for a client that does not read."""
 _LARGE_READ: Final = 8 * 1024
 _EVENTS_PER_TURN: Final = 32
 """A body in chunks of one byte has thousands of events in one read."""
@@ -46,13 +46,15 @@ class HttpConnection:
         wait_for_turn: Callable[[], Awaitable[None]],
     ) -> None:
         self.parser = h11.Connection(role, max_incomplete_event_size=LARGEST_HEAD)
+        self.sent_status: int | None = None
+        """The status of the answer that was sent in the current call, without 100 Continue."""
         self._reader = reader
         self._writer = writer
         self._wait_for_turn = wait_for_turn
         self._unsent: list[bytes] = []
         self._events = 0
         self._has_read_eof = False
-        # A Pod chooses how expensive its bytes are to parse, so it gets smaller reads than a server.
+        # A client chooses how expensive its bytes are to parse, so it gets smaller reads than a server.
         self._read_size = LARGEST_HEAD if role is h11.SERVER else BUFFER_BYTES
         writer.transport.set_write_buffer_limits(BUFFER_BYTES)
 
@@ -63,6 +65,8 @@ class HttpConnection:
     def send(self, event: h11.Event) -> None:
         """Queue an event until `flush`, so that a small message takes one TLS record."""
         self._unsent += self.parser.send_with_data_passthrough(event) or ()
+        if isinstance(event, (h11.Response, h11.InformationalResponse)) and event.status_code != 100:
+            self.sent_status = event.status_code
 
     def send_bytes(self, data: bytes) -> None:
         self._unsent.append(data)
@@ -136,6 +140,7 @@ class HttpConnection:
         if self.parser.our_state is not h11.DONE or self.parser.their_state is not h11.DONE:
             return False
         self.parser.start_next_cycle()
+        self.sent_status = None
         self._events = 0
         return True
 

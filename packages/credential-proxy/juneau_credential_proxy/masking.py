@@ -1,18 +1,35 @@
-"""Replaces a key in an upstream server's answer by as many stars, so that lengths stay right."""
+"""Replaces a key in a server's answer by other text of the same length, so that lengths stay right."""
 
 from __future__ import annotations
 
 import string
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 _TOKEN_CHARACTERS: Final = (string.ascii_letters + string.digits + "+/=_-.~").encode()
 _COMPARED_CHARACTERS: Final = 2
 
 
-def mask(data: bytes, secrets: Sequence[bytes]) -> bytes:
-    for secret in secrets:
-        data = data.replace(secret, b"*" * len(secret))
+@dataclass(frozen=True, slots=True)
+class Mask:
+    secret: bytes = field(repr=False)
+    shown: bytes
+    """What the client gets in place of the secret."""
+
+    def __post_init__(self) -> None:
+        if len(self.secret) < _COMPARED_CHARACTERS or len(self.shown) != len(self.secret):
+            raise ValueError("a secret needs at least two bytes, and its replacement needs as many")
+
+
+def with_stars(secret: bytes) -> Mask:
+    return Mask(secret, b"*" * len(secret))
+
+
+def mask(data: bytes, masks: Sequence[Mask]) -> bytes:
+    """Apply the masks in their order. If one secret may contain another, put the longer one first."""
+    for each in masks:
+        data = data.replace(each.secret, each.shown)
     return data
 
 
@@ -23,14 +40,14 @@ class StreamMasker:
     event does, is never delayed.
     """
 
-    def __init__(self, secrets: Sequence[bytes]) -> None:
-        self._secrets = secrets
+    def __init__(self, masks: Sequence[Mask]) -> None:
+        self._masks = masks
         self.held = b""
 
     def feed(self, piece: bytes) -> bytes:
         """Return the masked data that can be passed on now."""
-        data = mask(self.held + piece, self._secrets)
-        end = len(data) - max(_possible_beginning(data, secret) for secret in self._secrets)
+        data = mask(self.held + piece, self._masks)
+        end = len(data) - max((_possible_beginning(data, each.secret) for each in self._masks), default=0)
         self.held = data[end:]
         return data[:end]
 
@@ -43,9 +60,9 @@ class StreamMasker:
 def _possible_beginning(data: bytes, secret: bytes) -> int:
     """Return how many bytes at the end of `data` may be the beginning of `secret`.
 
-    A Pod can see how much is held back, and can often choose what the server sends. If the end were compared
-    with the whole secret, the Pod could therefore guess the secret one character at a time. So only the first
-    two characters are compared, which are usually a known prefix such as `sk`.
+    A client can see how much is held back, and can often choose what the server sends. If the end were
+    compared with the whole secret, the client could therefore guess the secret one character at a time. So
+    only the first two characters are compared, which are usually a known prefix such as `sk`.
     """
     window = data[1 - len(secret) :]
     last_word = window[len(window.rstrip(_TOKEN_CHARACTERS + secret)) :]

@@ -24,7 +24,7 @@ class Reason(Enum):
 
 
 class Refusal(Exception):
-    """The Pod and the log get the message, so it must contain nothing that an upstream server has sent."""
+    """The client and the log get the message, so it must contain nothing that a server has sent."""
 
     def __init__(self, reason: Reason, message: str) -> None:
         super().__init__(message)

@@ -1,8 +1,7 @@
-"""Reads a Pod's request, and refuses it if a server could understand it differently from the rules."""
+"""Reads a client's request, and refuses it if it is invalid, or if the key could get back to the client."""
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,13 +14,14 @@ from juneau_credential_proxy.http_connection import (
     ConnectionFailed,
     HttpConnection,
 )
-from juneau_credential_proxy.path_rules import AmbiguousPath, RequestPath, parse_path
 from juneau_credential_proxy.refusal import Reason, Refusal
-from juneau_credential_proxy.rules_file import METHODS, WEBSOCKET
 
+WEBSOCKET: Final = "WEBSOCKET"
+"""The name of a WebSocket's method in rules and in the log. It is not GET, because a WebSocket can write."""
+_NEVER_FORWARDED: Final = ("TRACE", "CONNECT", WEBSOCKET)
+"""The answer to TRACE contains the key, and CONNECT opens a tunnel in which nothing could be masked."""
 _MOST_HEADERS: Final = 128
 _FRAMING_HEADERS: Final = (b"content-length", b"transfer-encoding")
-_SINGLE_DOT: Final = re.compile(r"/\.(?=/)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +29,7 @@ class CheckedRequest:
     head: h11.Request
     headers: MessageHeaders
     method: str
-    """The method by which rules name the request. For a WebSocket, that is WEBSOCKET."""
-    path: RequestPath
+    """The request's method, or WEBSOCKET for a WebSocket."""
     target: bytes
     """The path and the query that the server gets."""
     framing: Headers
@@ -42,7 +41,7 @@ class CheckedRequest:
 
 
 async def read_head(client: HttpConnection) -> h11.Request:
-    """Wait for the next request. Raises Refusal, or ConnectionFailed if the Pod closes the connection."""
+    """Wait for the next request. Raises Refusal, or ConnectionFailed if the client closes the connection."""
     if not client.parser.trailing_data[0]:
         await client.fill_parser()
     while True:
@@ -66,12 +65,12 @@ async def read_head(client: HttpConnection) -> h11.Request:
         await client.fill_parser()
 
 
-def path_text(head: h11.Request) -> str:
-    return head.target.partition(b"?")[0].decode("latin-1")
+def path_text(target: bytes) -> str:
+    return target.partition(b"?")[0].decode("latin-1")
 
 
 def check(head: h11.Request, host: str) -> CheckedRequest:
-    """`host` is the name for which the Pod has asked in TLS. Raises Refusal."""
+    """`host` is the name for which the client has asked in TLS. Raises Refusal."""
     if head.http_version not in (b"1.0", b"1.1"):
         raise Refusal(Reason.BAD_REQUEST, "the proxy speaks only HTTP/1.1, not HTTP/2")
     headers = MessageHeaders(head.headers.raw_items())
@@ -82,27 +81,21 @@ def check(head: h11.Request, host: str) -> CheckedRequest:
 
     if b"#" in head.target:
         raise Refusal(Reason.BAD_REQUEST, "the request's target has a fragment (#)")
-    # apt asks a flat repository for /./Packages. Neither the rules nor the server get that segment, so they
-    # cannot disagree on it.
-    text = _SINGLE_DOT.sub("", path_text(head))
-    _, question_mark, query = head.target.partition(b"?")
-    target = text.encode("latin-1") + question_mark + query
-    try:
-        path = parse_path(text)
-    except AmbiguousPath as error:
-        raise Refusal(Reason.BAD_REQUEST, f"no rule can judge this path, because {error}") from None
+    target = head.target
+    if not target.startswith(b"/"):
+        raise Refusal(Reason.BAD_REQUEST, "the request's target does not begin with /")
 
     framing = [(name, value) for name in _FRAMING_HEADERS if (value := headers.get(name))]
     if len(framing) > 1:
         raise Refusal(Reason.BAD_REQUEST, "the request has both Content-Length and Transfer-Encoding")
 
     method = head.method.decode()
-    if method not in METHODS or method == WEBSOCKET:
+    if method in _NEVER_FORWARDED:
         raise Refusal(Reason.NO_RULE, f"no rule can allow the method {method:.16}")
     if method == "GET" and headers.get(b"upgrade") == b"websocket":
         method = WEBSOCKET
 
-    request = CheckedRequest(head, headers, method, path, target, framing)
+    request = CheckedRequest(head, headers, method, target, framing)
     if method == WEBSOCKET and request.has_body:
         raise Refusal(Reason.BAD_REQUEST, "the request for a WebSocket has a body")
     return request

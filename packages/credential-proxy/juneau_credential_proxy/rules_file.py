@@ -11,11 +11,10 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from juneau_credential_proxy import headers
 from juneau_credential_proxy.path_rules import PathPattern
+from juneau_credential_proxy.request_checks import WEBSOCKET
 
 FILE_NAME: Final = "rules.toml"
 KEY: Final = "{key}"
-WEBSOCKET: Final = "WEBSOCKET"
-"""The method by which rules name a WebSocket. It is not GET, because a WebSocket can also write."""
 METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", WEBSOCKET)
 """TRACE is missing because its answer contains the key, and CONNECT because it escapes the rules."""
 _HOST: Final = re.compile(r"(?=.{1,249}\Z)((?!-)[a-z0-9-]{1,63}(?<!-)\.)*[a-z][a-z0-9-]{0,62}(?<!-)")

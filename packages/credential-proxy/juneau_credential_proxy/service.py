@@ -11,11 +11,12 @@ from typing import Final
 from juneau.services import PodIdentity, ServiceSettings, TcpLimits, VpcService, get_draining, pod_of, shared
 from juneau_credential_proxy import pod_tls, pod_trust, upstream
 from juneau_credential_proxy.call_log import CallLog, CallRecord
+from juneau_credential_proxy.calls import VpcState
 from juneau_credential_proxy.http_connection import BUFFER_BYTES
 from juneau_credential_proxy.quotas import VpcQuota
 from juneau_credential_proxy.rules_file import Limits
 from juneau_credential_proxy.secret_watch import SecretWatch
-from juneau_credential_proxy.session import Session, VpcState
+from juneau_credential_proxy.session import Session
 
 _CAS: Final = pod_trust.read_cas()
 _TICK_S: Final = 0.5
@@ -54,6 +55,7 @@ class CredentialProxy(VpcService, connects_to_pods=False):
     async def start(self) -> None:
         log = CallLog(self.vpc.name, self._limits)
         self._state = VpcState(self.vpc.storage_key, self.secret, VpcQuota(self._limits), log, get_draining())
+        self._sessions: set[Session] = set()
         self._first_context = pod_tls.new_context()
         self._first_context.sni_callback = self._choose_certificate
 
@@ -61,7 +63,7 @@ class CredentialProxy(VpcService, connects_to_pods=False):
         while True:
             await asyncio.sleep(_TICK_S)
             self._state.log.tick()
-            for session in self._state.sessions:
+            for session in self._sessions:
                 session.check()
 
     async def stop(self) -> None:
@@ -91,7 +93,7 @@ class CredentialProxy(VpcService, connects_to_pods=False):
             return
 
         host = writer.get_extra_info("ssl_object").context.host
-        await Session(self._state, host, reader, writer, counters).run()
+        await Session(self._state, host, reader, writer, counters).run(self._sessions)
 
     def _limits(self) -> Limits:
         return self.secret.current.limits

@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 import ssl
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import zip_longest
@@ -35,6 +36,12 @@ class Upstream:
     """The only CAs that are trusted for this host, in PEM. With None, those are the public CAs."""
 
 
+Connect: TypeAlias = Callable[[Upstream], Awaitable[_Streams]]
+"""Opens a verified connection, or raises Refusal."""
+Resolve: TypeAlias = Callable[[Upstream], Awaitable[list[str]]]
+"""Returns at least one IP address to try, or raises OSError or Refusal."""
+
+
 def parse_cas(content: bytes) -> str:
     """Return only the certificates of a PEM file. Raises ValueError if it has none."""
     return "".join(ca.public_bytes(Encoding.PEM).decode() for ca in x509.load_pem_x509_certificates(content))
@@ -54,16 +61,16 @@ def _context(cas: str | None) -> ssl.SSLContext:
     return context
 
 
-async def connect(upstream: Upstream) -> _Streams:
+async def connect(upstream: Upstream, resolve: Resolve | None = None) -> _Streams:
     """Raises Refusal."""
     try:
         async with asyncio.timeout(_CONNECT_S):
-            return await _connect_to_any(upstream, await _resolve(upstream))
+            return await _connect_to_any(upstream, await (resolve or resolve_by_dns)(upstream))
     except OSError as error:
         raise Refusal(Reason.UPSTREAM, f"connect to {upstream.host}: {describe(error)}") from None
 
 
-async def _resolve(upstream: Upstream) -> list[str]:
+async def resolve_by_dns(upstream: Upstream) -> list[str]:
     """Return the server's IP addresses. IPv4 and IPv6 alternate, because a node may reach only one family."""
     loop = asyncio.get_running_loop()
     by_family: dict[int, list[str]] = {}

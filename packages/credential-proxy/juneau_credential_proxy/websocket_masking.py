@@ -6,7 +6,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from juneau_credential_proxy.masking import StreamMasker
+from juneau_credential_proxy.masking import Mask, StreamMasker
 
 _FIN: Final = 0x80
 _EXTENSION_BITS: Final = 0x70
@@ -26,18 +26,18 @@ class FrameMasker:
     which section 5.4 allows an intermediary to do.
     """
 
-    def __init__(self, secrets: Sequence[bytes]) -> None:
-        self._of_message = StreamMasker(secrets)
-        self._of_control = StreamMasker(secrets)  # a control frame may come between two fragments
+    def __init__(self, masks: Sequence[Mask]) -> None:
+        self._of_message = StreamMasker(masks)
+        self._of_control = StreamMasker(masks)  # a control frame may come between two fragments
         self._incomplete_header = b""
 
         self._masker = self._of_message  # that of the current frame
         self._remaining = 0  # the bytes of the current frame's payload that are still to come
         self._is_final = False
-        self._message_opcode = _CONTINUATION  # for the next fragment that the Pod gets
+        self._message_opcode = _CONTINUATION  # for the next fragment that the client gets
 
     def feed(self, piece: bytes) -> bytes:
-        """Return the bytes to pass on to the Pod. Raises InvalidFrame."""
+        """Return the bytes to pass on to the client. Raises InvalidFrame."""
         data = self._incomplete_header + piece
         self._incomplete_header = b""
         output: list[bytes] = []

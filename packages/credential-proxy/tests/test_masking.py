@@ -8,10 +8,11 @@ from hypothesis import strategies as st
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from juneau_credential_proxy.masking import StreamMasker
+from juneau_credential_proxy.masking import StreamMasker, with_stars
 from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
 
 KEY = b"sk-sk:0123456789"
+MASKS = [with_stars(KEY)]
 TEXTS = st.lists(st.sampled_from([KEY, KEY[:7], KEY[3:], b"s", b"sk", b" ", b"\n", b"x" * 130])).map(b"".join)
 CUTS = st.lists(st.integers(0, 300))
 
@@ -27,18 +28,18 @@ def masked(text):
 
 @given(TEXTS, CUTS)
 def test_the_result_does_not_depend_on_the_cuts(text, cuts):
-    masker = StreamMasker([KEY])
+    masker = StreamMasker(MASKS)
     assert b"".join(map(masker.feed, cut(text, cuts))) + masker.finish() == masked(text)
 
 
 @pytest.mark.parametrize("piece", [b"data: sk-\n\n", b'{"word":"sk"}', b"a word", b"sk-" + b"x" * 13])
 def test_a_piece_that_cannot_end_in_a_key_is_not_delayed(piece):
-    assert StreamMasker([KEY]).feed(piece) == piece
+    assert StreamMasker(MASKS).feed(piece) == piece
 
 
 def test_the_delay_does_not_tell_a_right_guess_from_a_wrong_one():
     assert {
-        StreamMasker([KEY]).feed(b"echo " + guess) for guess in (b"sk-sk:01", b"sk-sk:99", b"skzzzzzz")
+        StreamMasker(MASKS).feed(b"echo " + guess) for guess in (b"sk-sk:01", b"sk-sk:99", b"skzzzzzz")
     } == {b"echo "}
 
 
@@ -53,7 +54,7 @@ def test_a_real_client_reads_the_masked_messages(messages, cuts):
     wire = b"".join(frame.serialize(mask=False) for frame in frames)
 
     client = Protocol(Side.CLIENT)
-    masker = FrameMasker([KEY])
+    masker = FrameMasker(MASKS)
     for piece in cut(wire, cuts):
         client.receive_data(masker.feed(piece))
     assert client.parser_exc is None
@@ -72,11 +73,11 @@ def test_a_real_client_reads_the_masked_messages(messages, cuts):
 @pytest.mark.parametrize("size", [0, 125, 126, 65535, 65536])
 def test_a_message_of_one_frame_passes_unchanged_also_byte_by_byte(size):
     wire = Frame(Opcode.BINARY, bytes(size)).serialize(mask=False) * 2
-    masker = FrameMasker([KEY])
+    masker = FrameMasker(MASKS)
     assert b"".join(map(masker.feed, cut(wire, range(12)))) == wire
 
 
 @pytest.mark.parametrize("header", [b"\xc1\x01", b"\x81\x81", b"\x09\x00", b"\x82\x7f" + b"\xff" * 8])
 def test_a_frame_that_cannot_be_searched_is_refused(header):
     with pytest.raises(InvalidFrame):
-        FrameMasker([KEY]).feed(header)
+        FrameMasker(MASKS).feed(header)
