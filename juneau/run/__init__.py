@@ -18,6 +18,8 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from juneau.run.screen import HeldLines
+
 if TYPE_CHECKING:
     from juneau.netstack.impairment import Impairment
 
@@ -84,12 +86,18 @@ def exit_status(returncode: int) -> int:
     return returncode if returncode >= 0 else 128 - returncode
 
 
-def say(text: str) -> None:
-    """Print `juneau: TEXT` as a line to stderr. Ignore errors: the caller may have closed stderr, and the
-    command may have filled the pipe.
-    """
+def _write_to_stderr(text: str) -> None:
+    """Ignore errors: the caller may have closed stderr, and the command may have filled the pipe."""
     if sys.stderr is not None:
         with suppress(OSError):
             # One write, also with PYTHONUNBUFFERED: the command's output must not come before the newline.
-            sys.stderr.write(f"juneau: {text}\n")
+            sys.stderr.write(text)
             sys.stderr.flush()
+
+
+held_lines: Final = HeldLines(_write_to_stderr)
+
+
+def say(text: str) -> None:
+    """Print `juneau: TEXT` as a line to stderr: at once, or when the command has given the screen back."""
+    held_lines.add(f"juneau: {text}\n")

@@ -25,13 +25,12 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.linux import seccomp
 from juneau.linux.user import NOBODY, User
-from juneau.run import RunError, git, home
+from juneau.run import RunError, environment, git, home
 from juneau.run.paths import SYSTEM, Access, Paths, callers_home, is_direct
 
 _KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
 _TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"), Path("/dev/shm"))
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_KEPT_ENV: Final = ("TERM", "COLORTERM", "NO_COLOR", "LANG", "LC_ALL", "TZ")
 
 _Mounts: TypeAlias = dict[Path, tuple[str | Path, ...]]
 """A map from each mount point in the sandbox to bubblewrap's arguments for that mount, without the last one,
@@ -100,7 +99,7 @@ class Confinement:
 
         self.env = {"PATH": _PATH, "HOME": self.user.home, "USER": self.user.name, "LOGNAME": self.user.name}
         self.env["PWD"] = str(self.cwd)
-        self.env |= {name: os.environ[name] for name in _KEPT_ENV if name in os.environ}
+        self.env |= environment.kept_variables(self.paths)
         self.env |= map(_variable, env)
         bwrap = shutil.which("bwrap", path=_PATH)
         if bwrap is None:

@@ -29,7 +29,7 @@ from typing import Final
 
 from juneau.linux import process_stat, seccomp
 from juneau.linux.libc import libc
-from juneau.run import say
+from juneau.run import held_lines, say
 from juneau.run.forks import own_signal_handler
 from juneau.run.launcher import Launcher
 from juneau.run.streams import Streams
@@ -43,7 +43,7 @@ _FORWARDED_IF_UNUSED: Final = (
 _NEEDS_TERMINAL: Final = (signal.SIGTTIN, signal.SIGTTOU)
 _POLL_S: Final = 0.05
 """The interval in seconds at which detached terminals are polled. No event tells a running job that `fg` has
-given it the terminal, or that the command asks for input.
+given it the terminal, that the command asks for input, or that it has restored the terminal's modes.
 """
 _HANDLERS_S: Final = 2.0
 
@@ -85,6 +85,7 @@ class Job:
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             try:
                 listeners = self._start()
+                self._hold_lines(undo)
                 thread.start()
                 undo.callback(thread.join)
                 self._handle_signals(undo)
@@ -110,6 +111,16 @@ class Job:
         self._streams.release()
         self.is_started = True
         return listeners
+
+    def _hold_lines(self, undo: ExitStack) -> None:
+        def wake() -> None:
+            with suppress(BlockingIOError):
+                os.write(self._wake, b"\0")
+
+        terminal = self._streams.terminal_of_stderr
+        if terminal is not None:
+            held_lines.start(terminal.is_controlled_by_command, wake)
+            undo.callback(held_lines.stop)
 
     # These methods run in the main thread. They are not signal handlers of the event loop, which would have
     # to wait for a handler of --serve that blocks.
@@ -157,6 +168,8 @@ class Job:
             ended.set_result(status)
         for terminal in terminals:
             terminal.flush()
+        held_lines.stop()
+        for terminal in terminals:
             terminal.close()
 
     def _relay_until_exit(self) -> int:
@@ -168,13 +181,16 @@ class Job:
             writes = list[int]()
             for terminal in terminals:
                 terminal.register(reads, writes)
-            timeout = None if all(each.is_attached for each in terminals) else _POLL_S
-            readable = select.select(reads, writes, [], timeout)[0]
+            must_poll = not held_lines.is_empty or not all(each.is_attached for each in terminals)
+            readable = select.select(reads, writes, [], _POLL_S if must_poll else None)[0]
             if self._woken in readable:
                 self._on_woken(os.read(self._woken, 4096))
             self._update()
             for terminal in terminals:
                 terminal.relay(readable)
+            # The command's last picture comes before our lines.
+            if not held_lines.is_empty and not any(each.has_pending_output for each in terminals):
+                held_lines.release()
             if channel in readable:
                 status = self._launcher.wait()
                 if not os.WIFSTOPPED(status):
@@ -229,6 +245,7 @@ class Job:
         for terminal in self._streams.terminals:
             terminal.flush()
             terminal.detach()
+        held_lines.release()
         self._continued.clear()
         if number == signal.SIGSTOP:
             if whole_job:

@@ -21,6 +21,7 @@ from juneau.linux.libc import raise_file_limit
 from juneau.run import CONNECTIONS, Network, RunError, Served, advice, etc_files, loopback, privileges, say
 from juneau.run.command import NOT_FOUND
 from juneau.run.confinement import Confinement
+from juneau.run.environment import own_terminfo
 from juneau.run.job import Job
 from juneau.run.launcher import Launcher
 from juneau.run.streams import Streams
@@ -51,15 +52,15 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
 
         return Gateway(network, undo)
 
+    files, terminal_env = own_terminfo(confinement.env.get("TERM", ""), confinement.paths)
     code = [*_directories_of(network.handlers)]
     if not privileges.can_make_namespaces():
         privileges.drop(confinement, code)
     with ExitStack() as undo:
         launcher = undo.enter_context(closing(Launcher(confinement, command, offload=not network.impairment)))
         published = [(undo.enter_context(_listen(outer)), inner) for outer, inner in network.published]
-        files: dict[str, bytes] = {}
         if not privileges.can_make_namespaces():  # so the sandbox has a user namespace
-            files = etc_files.for_ssh(confinement.paths)
+            files |= etc_files.for_ssh(confinement.paths)
         privileges.drop(confinement, code)
         raise_file_limit(4 * CONNECTIONS)
         confinement.prepare_home()
@@ -74,7 +75,7 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
             for path in gateway().own_files:
                 guard.protect(path)
         _warn(confinement, network, env)
-        launcher.prepare(guard.seal(), files, env)
+        launcher.prepare(guard.seal(), files, terminal_env | env)
 
         async def main() -> int:
             job = Job(launcher, streams)

@@ -57,6 +57,8 @@ class Streams:
         """The user's terminals that are relayed. The first becomes the command's controlling terminal."""
         if self.terminals:
             self.terminals[0].may_ask = True
+        self.terminal_of_stderr = self._terminal_of.get(2)
+        """The terminal on which juneau's own lines appear, or None if stderr is not a terminal."""
 
     def _find_terminals(self) -> list[Terminal]:
         devices = {number: device_of(fd) for number, fd in self._sources.items() if os.isatty(fd)}

@@ -28,6 +28,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
+from juneau.run.screen import ScreenModes
+
 _Modes: TypeAlias = list[Any]
 _IFLAG = 0
 _OFLAG = 1
@@ -85,6 +87,7 @@ class Terminal:
         output processing of the user's terminal off too.
         """
         self._unread_since: float | None = None
+        self._screen = ScreenModes()
 
     def connect(self, master: int, slave: int) -> None:
         self._probe = open_slave(master, os.O_NONBLOCK)  # `slave` shares its flags with the command
@@ -113,6 +116,23 @@ class Terminal:
             with suppress(OSError):
                 size = fcntl.ioctl(self._fd, termios.TIOCGWINSZ, bytes(8))
                 fcntl.ioctl(self._master, termios.TIOCSWINSZ, size)
+
+    def is_controlled_by_command(self) -> bool:
+        """Return whether a line of ours would disturb what the command has drawn."""
+        if not self._is_open:
+            return False
+        if self._screen.is_drawing:
+            return True
+        try:
+            modes = termios.tcgetattr(self.slave)
+        except _ERRORS:
+            return False
+        reads_single_keys = not modes[_LFLAG] & termios.ICANON
+        return reads_single_keys and modes != self._copied  # copied modes are those of the user's shell
+
+    @property
+    def has_pending_output(self) -> bool:
+        return self._is_open and bool(self._output or select.select([self._master], [], [], 0)[0])
 
     # Job control
 
@@ -273,16 +293,21 @@ class Terminal:
 
     def _write_output(self) -> None:
         if not (self._is_verbatim and self.wants_input and self.is_in_foreground()):
-            self._output = self._output[os.write(self._fd, self._output) :]
+            self._write_some()
             return
         modes = termios.tcgetattr(self._fd)
         unprocessed = modes.copy()
         unprocessed[_OFLAG] &= ~termios.OPOST
         termios.tcsetattr(self._fd, termios.TCSANOW, unprocessed)
         try:
-            self._output = self._output[os.write(self._fd, self._output) :]
+            self._write_some()
         finally:
             termios.tcsetattr(self._fd, termios.TCSANOW, modes)
+
+    def _write_some(self) -> None:
+        written = os.write(self._fd, self._output)
+        self._screen.feed(self._output[:written])
+        self._output = self._output[written:]
 
 
 def _adds_carriage_returns(modes: _Modes) -> bool:

@@ -1,0 +1,86 @@
+"""The caller's settings for terminal, locale and time zone, which the command keeps."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from juneau.run.paths import Paths, callers_home, read_untrusted
+
+_TERMINAL: Final = (
+    *("TERM", "TERM_PROGRAM", "TERM_PROGRAM_VERSION", "VTE_VERSION", "COLUMNS", "LINES"),
+    *("COLORTERM", "COLORFGBG", "NO_COLOR", "FORCE_COLOR", "CLICOLOR", "CLICOLOR_FORCE"),
+)
+# Not every name with LC_, because people use that prefix to get any variable, even a secret, through ssh.
+_LOCALE: Final = (
+    *("LANG", "LANGUAGE", "LC_ALL", "LC_ADDRESS", "LC_COLLATE", "LC_CTYPE", "LC_IDENTIFICATION"),
+    *("LC_MEASUREMENT", "LC_MESSAGES", "LC_MONETARY", "LC_NAME", "LC_NUMERIC", "LC_PAPER", "LC_TELEPHONE"),
+    *("LC_TIME", "TZ"),
+)
+_SEARCH_PATHS: Final = ("LOCPATH", "LOCALE_ARCHIVE", "TZDIR")
+_TERMINFO: Final = Path("/run/juneau/terminfo")
+_TERMINFO_MAGIC: Final = (b"\x1a\x01", b"\x1e\x02")
+"""The first bytes of a compiled description, with numbers of 16 and of 32 bits (term(5))."""
+_LARGEST_TERMINFO: Final = 32_768
+
+
+def kept_variables(paths: Paths) -> dict[str, str]:
+    """Return the caller's variables that the command gets without --env. `paths` tells what it sees."""
+    kept = {name: os.environ[name] for name in (*_TERMINAL, *_LOCALE) if name in os.environ}
+
+    # Python sets this for itself in the C locale (PEP 538), so the caller may never have set it.
+    if "LC_CTYPE" in kept and b"\0LC_CTYPE=" + os.environb[b"LC_CTYPE"] + b"\0" not in _initial_environment():
+        del kept["LC_CTYPE"]
+
+    for name in _SEARCH_PATHS:
+        # These replace the system's directories, so an invisible one would be worse than none.
+        visible = [each for each in os.environ.get(name, "").split(":") if _is_visible(each, paths)]
+        if visible:
+            kept[name] = ":".join(visible)
+    return kept
+
+
+def _initial_environment() -> bytes:
+    try:
+        return b"\0" + Path("/proc/self/environ").read_bytes()
+    except OSError:
+        return b""
+
+
+def _is_visible(name: str, paths: Paths) -> bool:
+    return os.path.isabs(name) and paths.shows(Path(name)) and paths.shows(Path(os.path.realpath(name)))
+
+
+def own_terminfo(term: str, paths: Paths) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Return the files and the variables that describe the terminal `term` in the sandbox. Both are empty
+    unless the caller has a description of its own, as terminals install it that are no system package.
+    """
+    given = os.environ.get("TERMINFO", "")
+    if given.startswith(("hex:", "b64:")):  # ncurses also takes the description itself
+        return {}, {"TERMINFO": given}
+    if not re.fullmatch(r"\w[\w.+-]*", term, re.ASCII):
+        return {}, {}
+    if paths.access(_TERMINFO) is not None:  # the machine's /run is mounted there
+        return {}, {}
+
+    for path in _terminfo_candidates(term):
+        with suppress(OSError):
+            if path.is_file():
+                content = read_untrusted(Path(os.path.realpath(path)), _LARGEST_TERMINFO)
+                # The command of an earlier run may have planted a link to a secret.
+                if content.startswith(_TERMINFO_MAGIC):
+                    return {str(_TERMINFO / term[0] / term): content}, {"TERMINFO": str(_TERMINFO)}
+    return {}, {}
+
+
+def _terminfo_candidates(term: str) -> Iterator[Path]:
+    """Yield the files in which ncurses looks for a description before it tries the system's directories."""
+    directories = [os.environ.get("TERMINFO", ""), os.path.join(callers_home(), ".terminfo")]
+    directories += os.environ.get("TERMINFO_DIRS", "").split(":")
+    for directory in filter(None, directories):
+        yield Path(directory, term[0], term)
+        yield Path(directory, f"{ord(term[0]):02x}", term)  # as conda's ncurses names the subdirectory
