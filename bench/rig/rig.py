@@ -31,6 +31,7 @@ from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.types import Nic, PlaneSettings, ReturnPath
 from juneau.services import Registry, ServiceHost, VirtualService
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
+from juneau.services.hosting.kernel_tls import KernelTls
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.task_exits import contain_exits
 
@@ -134,7 +135,7 @@ class UvLoop(LoopMixin, uvloop.Loop):
     pass
 
 
-class WorkerLoop(LoopMixin, ServiceLoop, CompleteUvloop, uvloop.Loop):
+class WorkerLoop(LoopMixin, ServiceLoop, KernelTls, CompleteUvloop, uvloop.Loop):
     """With all that a worker adds."""
 
     def __init__(self, clock: Clock) -> None:

@@ -32,6 +32,7 @@ from juneau.services import (
     secret_files,
 )
 from juneau.services.draining import DrainEvent
+from juneau.services.hosting.kernel_tls import KernelTls
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.open_servers import random_port
 from juneau.services.runtime import standalone
@@ -49,7 +50,7 @@ def _uid_of(vpc: str) -> str:
     return str(uuid5(NAMESPACE_DNS, f"{vpc}.{_NODE}"))
 
 
-class Loop(ServiceLoop, asyncio.SelectorEventLoop):
+class Loop(ServiceLoop, KernelTls, asyncio.SelectorEventLoop):
     """The event loop on which a `LocalNode` runs."""
 
 

@@ -270,12 +270,17 @@ class TlsInternals(sslproto.SSLProtocol):
     _app_reading_paused: bool
     _app_writing_paused: bool
     _call_eof_received: Callable[[], None]
+    _check_shutdown_timeout: Callable[[], None]
     _control_app_writing: Callable[[], None]
+    _control_ssl_reading: Callable[[], None]
+    _do_read: Callable[[], None]
+    _do_shutdown: Callable[[], None]
     _do_write: Callable[[], None]
     _fatal_error: Callable[..., None]
     _get_write_buffer_size: Callable[[], int]
     _incoming: MemoryBIO
     _loop: asyncio.AbstractEventLoop
+    _on_shutdown_complete: Callable[[BaseException | None], None]
     _outgoing: MemoryBIO
     _outgoing_high_water: int
     _process_outgoing: Callable[[], None]

@@ -5,7 +5,8 @@ connection keeps more than the largest message that has passed in each direction
 receive buffer, and data passes the BIOs one record at a time. The rest waits in the stack, within its quotas.
 The records of a write reach the transport together, and without a further copy.
 
-Handshake, shutdown and errors are asyncio's.
+The handshake and errors are asyncio's. The end of a connection differs where asyncio would lose data: see
+`eof_received`, `_do_shutdown` and `_check_shutdown_timeout`.
 """
 
 from __future__ import annotations
@@ -13,10 +14,17 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable
-from ssl import SSLError, SSLWantReadError
+from ssl import SSLError, SSLWantReadError, SSLZeroReturnError
 from typing import Any, Final
 
-from juneau.netstack.aio.asyncio_internals import TLS_OPEN, SSLProtocol, TlsInternals, pauses_only_drain
+from juneau.netstack.aio.asyncio_internals import (
+    TLS_OPEN,
+    SSLProtocol,
+    TlsInternals,
+    TlsTransport,
+    pauses_only_drain,
+    tls_transport_of,
+)
 from juneau.netstack.types import Buffer
 
 PIECE: Final = 16 * 1024
@@ -35,15 +43,29 @@ class _PerThread(threading.local):
 _per_thread: Final = _PerThread()
 
 
+class _Transport(TlsTransport):
+    def close(self) -> None:
+        # If asyncio's transport is closed twice, its other methods raise AttributeError from then on.
+        if not self.is_closing():
+            super().close()
+
+
 class TlsProtocol(TlsInternals):
     _is_yielding = False
     """Whether the application was paused only to let the event loop run."""
+    _is_fin_pending = False
+    """Whether the peer's FIN has arrived behind data that the application has not got yet."""
+    _has_own_shutdown_timeout = False
+    """Whether the program has chosen `ssl_shutdown_timeout`."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.max_size = 0  # asyncio allocates a receive buffer of this size
         super().__init__(*args, **options)
         self.max_size = PIECE  # and later decrypts this much at once
         self._set_read_buffer_limits(PIECE)
+        tls_transport_of(self).__class__ = _Transport
+        if options.get("ssl_shutdown_timeout") is not None:
+            self._has_own_shutdown_timeout = True
         self._decrypts_at_once = False
         """Whether the last `get_buffer` has returned the whole receive buffer, so that `buffer_updated`
         decrypts and delivers all of it itself. Otherwise asyncio's code gets at most 16 KiB (PIECE).
@@ -188,3 +210,57 @@ class TlsProtocol(TlsInternals):
     def resume_writing(self) -> None:
         self._held = 0
         super().resume_writing()
+
+    # Ending
+
+    def eof_received(self) -> bool | None:  # type: ignore[override]
+        """Handle the peer's FIN, but only after the application has got all data.
+
+        asyncio would read just once more. It drops the rest if the application has paused again by then, or
+        if the buffer of a BufferedProtocol is too small for it.
+        """
+        self._is_fin_pending = self._state is TLS_OPEN and (self._app_reading_paused or self._has_unread())
+        if self._is_fin_pending:
+            return True
+        return super().eof_received()
+
+    def _has_unread(self) -> bool:
+        return bool(self._incoming.pending or self._sslobj.pending())
+
+    def _do_read(self) -> None:
+        super()._do_read()
+        if self._is_fin_pending and self._state is TLS_OPEN:
+            self.eof_received()
+
+    def _do_shutdown(self) -> None:
+        """Send close_notify, and discard data that arrives before the peer's close_notify.
+
+        OpenSSL takes such data for an error, and asyncio then drops what is not sent yet.
+        """
+        has_discarded = False
+        try:
+            while self._has_unread() and self._sslobj.read(PIECE):
+                has_discarded = True
+        except (SSLWantReadError, SSLZeroReturnError):
+            pass
+        except SSLError as error:
+            self._on_shutdown_complete(error)
+            return
+
+        super()._do_shutdown()
+        self._control_ssl_reading()  # reading may have stopped for the data that is now discarded
+
+        # Once a peer on a stack has all our data, it must learn that nobody reads its own.
+        info = self._transport.get_extra_info("tcp_info") if has_discarded else None
+        if info is not None and not info.send_queue:
+            self._on_shutdown_complete(None)
+
+    def _check_shutdown_timeout(self) -> None:
+        """Stop waiting for the peer's close_notify, and close the connection as one without TLS is closed.
+
+        So a slow reader still gets all data. asyncio would drop what is not sent 30 s after `close`.
+        """
+        if self._has_own_shutdown_timeout:
+            super()._check_shutdown_timeout()
+        else:
+            self._transport.close()

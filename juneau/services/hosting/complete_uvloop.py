@@ -3,8 +3,8 @@
 tests/services/test_complete_uvloop.py compares the two loops.
 
 This module adds `sendfile`, `sock_sendfile`, `sock_sendto`, `sock_recvfrom`, `happy_eyeballs_delay`, and all
-arguments of subprocesses, such as `process_group`. It also keeps a TLS connection from losing its last bytes
-while reading is paused. These differences remain:
+arguments of subprocesses, such as `process_group`. `kernel_tls` replaces uvloop's TLS. These differences
+remain:
 
 - `sendfile` copies the file in blocks, and does not refuse a `write` meanwhile.
 - `loop.time()` has a resolution of one millisecond.
@@ -17,13 +17,11 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import ssl
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, wraps
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
-from juneau.base.asyncio_helpers import keep_tls_data_until_read
 from juneau.base.import_patches import Patch
 from juneau.netstack.aio import asyncio_internals
 from juneau.netstack.aio.server import ProtocolFactory
@@ -54,17 +52,7 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
 
     # Connections
 
-    async def create_connection(self, *args: Any, **options: Any) -> Connection:  # type: ignore[override]
-        transport, protocol = await self._connect(*args, **options)
-        keep_tls_data_until_read(transport)
-        return transport, protocol
-
-    async def start_tls(self, *args: Any, **options: Any) -> asyncio.Transport | None:
-        transport = await super().start_tls(*args, **options)
-        keep_tls_data_until_read(transport)
-        return transport
-
-    async def _connect(
+    async def create_connection(  # type: ignore[override]
         self,
         protocol_factory: ProtocolFactory,
         host: Any = None,
@@ -95,14 +83,11 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
                 interleave=interleave,
             )
         except OSError as error:
-            # asyncio groups only the errors of connecting, not those of the lookup or the TLS handshake.
-            if all_errors and not isinstance(error, socket.gaierror | ssl.SSLError):
+            # asyncio groups only the errors of connecting, not those of the lookup.
+            if all_errors and not isinstance(error, socket.gaierror):
                 raise ExceptionGroup("create_connection failed", [error]) from None
             raise
 
-        # With a socket instead of a host, uvloop does not know which name the certificate must have.
-        if options.get("ssl") and options.get("server_hostname") is None:
-            options["server_hostname"] = host
         try:
             return await super().create_connection(protocol_factory, **options)
         except BaseException:

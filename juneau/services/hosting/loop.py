@@ -39,6 +39,7 @@ from juneau.netstack.aio.server import ProtocolFactory
 from juneau.services.hosting import own_tasks, unscoped_sockets
 from juneau.services.hosting.blocking_main import PROGRAM_LOOP
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
+from juneau.services.hosting.kernel_tls import KernelTls
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.hosting.vpc_threads import copy_outcome
 from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, in_callers_scope, run_in
@@ -255,5 +256,5 @@ def new_loop() -> asyncio.AbstractEventLoop:
         import uvloop
 
         bases = CompleteUvloop, uvloop.Loop
-    loop: asyncio.AbstractEventLoop = type("Loop", (ServiceLoop, *bases), {})()
+    loop: asyncio.AbstractEventLoop = type("Loop", (ServiceLoop, KernelTls, *bases), {})()
     return loop
