@@ -8,6 +8,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     process           prepares a process for services
     loop              the event loop of such a process
     complete_uvloop   adds to uvloop what only asyncio's loop has
+    kernel_tls        TLS on the kernel's sockets, with the TLS protocol of the stack
     open_servers      what the code of one service has opened in one VPC: its scope, see `juneau.sockets`
     open_transports, child_processes   its connections and processes
     unscoped_sockets  watches the sockets of code that has no scope
