@@ -12,7 +12,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import ManifestError
 from juneau.control.api.resources import API_VERSION, ClusterNetworkPolicy
 from juneau.control.store.client import read
-from juneau.model.netpol.cluster_policy import PREFIXES, Action, deny_all
+from juneau.model.netpol.cluster_policy import PREFIXES, Action, make_deny_all_rule
 from juneau.model.netpol.cluster_rule_table import RuleTable
 from tests.manifests.cluster_policies import ALL_PODS, ANYWHERE, egress, manifest, resource, tcp
 
@@ -91,7 +91,7 @@ def test_what_is_not_honoured_gets_a_warning():
 )
 def test_unsupported_rules_fail_closed(fields):
     found = on_a_node(*(egress(action, ALL_PODS, **fields) for action in Action), tier="Baseline")
-    assert [rule == deny_all(rule.title, rule.direction) for rule in found.rules] == [True, True]
+    assert [rule == make_deny_all_rule(rule.title, rule.direction) for rule in found.rules] == [True, True]
     assert len(found.shortfalls) == 3
 
 

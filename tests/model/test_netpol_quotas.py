@@ -44,7 +44,7 @@ def cluster(pods=PODS, local=LOCAL):
         pod = PolicyPod("shop", IPv4Address(0x0A00_0000 + number), labels, named, f"pod{number}")
         model.set_peer(peer_key_of(7, pod.address), "shop", pod)
         if number < local:
-            model.set_guarded(number, "shop", pod)
+            model.set_local_pod(number, "shop", pod)
     finish(model.settle())
     return model
 
@@ -217,6 +217,6 @@ def test_the_rule_sets_of_a_namespace_share_its_quota():
         chosen = {"podSelector": {"matchLabels": {"app": f"a{number}"}}}
         applied(model, resource({"egress": [{"ports": ports(1_000)}]} | chosen, f"p{number}"))
     assert [bool(model.problem(number, Direction.EGRESS)) for number in range(3)] == [False, False, True]
-    model.set_guarded(0, "", None)
+    model.set_local_pod(0, "", None)
     finish(model.settle())
     assert (model.problem(2, Direction.EGRESS), entries(model)[Layer.ADDRESSES]) == ("", 2_002)

@@ -21,7 +21,7 @@ from juneau.model.netpol.semantics import (
     PolicyPod,
     PortName,
     Selector,
-    dns_server,
+    make_dns_server_pod,
 )
 
 TCP, UDP, ICMP = Protocol.TCP, Protocol.UDP, Protocol.ICMP
@@ -49,10 +49,10 @@ class Node:
     def value(self, part):
         model = self.model
         return {
-            Layer.ADDRESSES: lambda part: model.addresses(part).prefixes,
-            Layer.GRANTS: model.granted,
-            Layer.CLASS: model.class_at,
-            Layer.GUARD: lambda part: model.guard(*part.id),
+            Layer.ADDRESSES: lambda part: model.address_grants(part).prefixes,
+            Layer.GRANTS: model.granted_ports,
+            Layer.CLASS: model.class_id_of,
+            Layer.GUARD: lambda part: model.rule_set_ids(*part.id),
         }[part.layer](part)
 
     def write(self):
@@ -80,7 +80,7 @@ class Node:
 
     def put(self, number, member, *, here=True):
         self.model.set_peer(peer_key_of(SUBNET, address(number)), VPC, member)
-        self.model.set_guarded(number, VPC, member if here else None)
+        self.model.set_local_pod(number, VPC, member if here else None)
         self.write()
 
     def review(self):
@@ -110,7 +110,7 @@ def node():
     made = Node()
     made.namespace("shop")
     made.namespace("other", team="b")
-    made.put(DNS, dns_server(address(DNS)), here=False)
+    made.put(DNS, make_dns_server_pod(address(DNS)), here=False)
     made.pod(WEB, app="web", http=80)
     made.pod(DB, app="db", http=8080)
     made.pod(OTHER_WEB, "other", app="web", here=False)
@@ -254,7 +254,7 @@ def test_rule_sets_have_the_ids_of_release_129327f(node):
     """An upgrade writes classes before it gives an interface another rule set, so others would deny."""
     node.policy("{podSelector: {matchLabels: {app: web}}, policyTypes: [Ingress, Egress]}")
     node.policy("{podSelector: {matchExpressions: [{key: a, operator: NotIn, values: [y2, x]}]}}", "second")
-    assert node.model.guard(WEB) == {IN: 0xE1920FEEE5330AE8, OUT: 0x62996349BC0F393B}
+    assert node.model.rule_set_ids(WEB) == {IN: 0xE1920FEEE5330AE8, OUT: 0x62996349BC0F393B}
 
 
 NAMESPACES, VALUES, NUMBERS = st.sampled_from(["shop", "other"]), st.sampled_from("xy"), range(10, 14)
@@ -288,9 +288,11 @@ CALLS = [
 
 
 def by_the_policies(model, number, direction, peer, port):
-    pod, other = model.guarded(number), model.peer(peer_key_of(SUBNET, address(peer)))
-    is_open = not pod or not model.isolating(pod, direction)
-    return is_open or model.allowing(pod, direction, PolicyFlow(address(peer), other, TCP, port, port))
+    pod, other = model.local_pod(number), model.peer(peer_key_of(SUBNET, address(peer)))
+    is_open = not pod or not model.isolating_policies(pod, direction)
+    return is_open or model.allowing_policies(
+        pod, direction, PolicyFlow(address(peer), other, TCP, port, port)
+    )
 
 
 @settings(max_examples=40, deadline=None)

@@ -17,7 +17,7 @@ from juneau.control.api.resources.core import NODE_PORTS, ServicePort
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.ids import Protocol
 from juneau.model.netpol.semantics import Block, Direction, Policy, PolicyFlow
-from juneau.model.netpol.suggested_rule import ALSO_ADMITS, ingress_rule
+from juneau.model.netpol.suggested_rule import ALSO_ADMITS, format_ingress_rule
 from juneau.model.policy import is_carried
 
 _CONTROLLER: Final = "an ingress controller"
@@ -98,7 +98,7 @@ def denied_clients(cluster: Cluster, service: Service) -> Iterator[Finding]:
     for pod, policies in isolated:
         if not any(all(_allows(policies, pod, port, source) for source in sources) for port in ports):
             wanted = ({"port": each.target_port or each.port, "protocol": each.protocol} for each in ports)
-            rule = ingress_rule(subnet.spec.cidr, wanted)
+            rule = format_ingress_rule(subnet.spec.cidr, wanted)
             yield _finding(service, policies, clients, str(subnet.spec.cidr), f"the rule {rule}")
             return
 

@@ -11,7 +11,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from juneau.base.interruptible_work import Budget, Steps
-from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, UnionCache, content_id, cut, pack, port_set
+from juneau.model.netpol.port_sets import (
+    ALL_PORTS,
+    PortSet,
+    UnionCache,
+    content_id,
+    make_port_set,
+    pack_port_range,
+    split_into_prefixes,
+)
 from juneau.model.netpol.semantics import (
     Block,
     Direction,
@@ -19,7 +27,7 @@ from juneau.model.netpol.semantics import (
     Policy,
     PolicyPod,
     PortName,
-    with_port,
+    selector_with_named_port,
 )
 
 _PREFIX_COST: Final = 2
@@ -40,14 +48,14 @@ class AddressGrants(NamedTuple):
     prefixes share it.
     """
     entries: int = 0
-    number: int = 0
+    id: int = 0
     """A hash of the prefixes and their ports, or 0 if there are no prefixes."""
 
 
 class Grants(NamedTuple):
     addresses: AddressGrants = AddressGrants()
     pods: Mapping[int, tuple[PeerSelector, PortSet]] = {}
-    """Each peer selector of the rules with the ports that it allows, by `PeerSelector.number`. For a selector
+    """Each peer selector of the rules with the ports that it allows, by `PeerSelector.id`. For a selector
     with a named port, these ports are ignored, because each Pod has its own numbers for the name.
     """
 
@@ -63,76 +71,91 @@ def compile_grants(
     unions = UnionCache(work)
 
     # A port's name is resolved on the destination. For ingress, that is this Pod.
-    own: defaultdict[PortName, list[int]] = defaultdict(list)
+    own_named_ports: defaultdict[PortName, list[int]] = defaultdict(list)
     if direction is Direction.INGRESS:
         for name, number in pod.ports:
-            own[name].append(pack(name.protocol, number, number))
+            own_named_ports[name].append(pack_port_range(name.protocol, number, number))
 
-    granted: defaultdict[PeerSelector | Block, set[PortSet]] = defaultdict(set)
+    ports_by_peer: defaultdict[PeerSelector | Block, set[PortSet]] = defaultdict(set)
     for policy in policies:
-        for peers, ports, names in (yield from policy.body.rules(direction)):
+        for peers, ports, port_names in (yield from policy.body.rules(direction)):
             if direction is Direction.EGRESS:
                 # The number can differ for each peer, so the name becomes part of the peer's selector.
-                work.spend(_NAME_COST * len(peers) * len(names))
-                for named in (with_port(peer, name) for name in names for peer in peers):
-                    granted[named].add(ALL_PORTS)
+                work.spend(_NAME_COST * len(peers) * len(port_names))
+                for named_peer in (
+                    selector_with_named_port(peer, name) for name in port_names for peer in peers
+                ):
+                    ports_by_peer[named_peer].add(ALL_PORTS)
                     yield
-            elif any(name in own for name in names):
-                named_ranges = [packed for name in names for packed in own.get(name, ())]
+            elif any(name in own_named_ports for name in port_names):
+                named_ranges = [packed for name in port_names for packed in own_named_ports.get(name, ())]
                 work.spend(len(named_ranges) + len(ports.packed))
-                ports = yield from port_set([*ports.packed, *named_ranges])
-            if ports.entries:
+                ports = yield from make_port_set([*ports.packed, *named_ranges])
+            if ports.entries:  # a rule with only named ports may have no numbered port
                 for peer in peers:
-                    granted[peer].add(ports)
+                    ports_by_peer[peer].add(ports)
                     yield
         yield
 
     # An ipBlock can be compiled now. The entries of a selector depend on the Pods that it matches.
-    blocks = {}
-    pods = {}
-    for peer, sets in granted.items():
+    ports_by_block = {}
+    grants_by_selector = {}
+    for peer, port_sets in ports_by_peer.items():
         if isinstance(peer, Block):
-            blocks[peer] = yield from unions.of(sets)
+            ports_by_block[peer] = yield from unions.union(port_sets)
         else:
-            pods[peer.number] = peer, (yield from unions.of(sets))
+            grants_by_selector[peer.id] = peer, (yield from unions.union(port_sets))
         yield
-    return Grants((yield from compile_addresses(blocks, work, entries)), pods)
+    addresses = yield from compile_addresses(ports_by_block, work, entries)
+    return Grants(addresses, grants_by_selector)
 
 
 def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Budget) -> Steps[AddressGrants]:
     """Turn blocks and their ports into prefixes for a longest-prefix match. Raise OverQuota if a budget runs
     out.
     """
-    work.spend(_PREFIX_COST * sum(each.prefixes for each in blocks))
-    own: dict[int, PortSet] = {}
-    shared: defaultdict[int, set[PortSet]] = defaultdict(set)  # the prefixes of several blocks
-    for each, ports in blocks.items():
-        for first, last in each.ranges():
-            for start, length in cut(first, last, 32):
-                if own.setdefault(start << 8 | length, ports) is not ports:
-                    shared[start << 8 | length].add(ports)
+    work.spend(_PREFIX_COST * sum(block.prefix_count for block in blocks))
+
+    # Split the blocks into prefixes. A prefix's key is `first_address << 8 | length`.
+    first_ports: dict[int, PortSet] = {}  # from the first block that has the prefix
+    further_ports: defaultdict[int, set[PortSet]] = defaultdict(set)  # from the other blocks that have it
+    for block, ports in blocks.items():
+        for first, last in block.ranges():
+            for start, length in split_into_prefixes(first, last, 32):
+                key = start << 8 | length
+                if first_ports.setdefault(key, ports) is not ports:
+                    further_ports[key].add(ports)
             yield
+
+    # Only the longest match counts, so each prefix also needs the ports of the prefix that contains it.
+    # In sorted order, a prefix comes before those that it contains.
     unions = UnionCache(work)
-    left = entries.left
-    meaning = array("Q")
+    entries_before = entries.left
+    hash_input = array("Q")
     prefixes: dict[int, PortSet] = {}
     port_sets: dict[int, PortSet] = {}
     # The last address and the ports of each prefix that contains the current one, the longest at the end.
-    around: list[tuple[int, PortSet]] = []
-    for key in sorted(own):
+    enclosing: list[tuple[int, PortSet]] = []
+    for key in sorted(first_ports):
         yield
         first = key >> 8
         length = key & 0xFF
-        ports = own[key]
-        while around and around[-1][0] < first:
-            around.pop()
-        if around or key in shared:
-            ports = yield from unions.of({ports, *shared.get(key, ()), *(each for _, each in around[-1:])})
-            if around and ports == around[-1][1]:
-                continue
-        entries.spend(1 if ports.number in port_sets else 1 + ports.entries)
-        prefixes[key] = port_sets.setdefault(ports.number, ports)
-        meaning.extend((key, ports.number))
-        around.append((first + (1 << (32 - length)) - 1, ports))
-    number = content_id(meaning.tobytes()) if prefixes else 0
-    return AddressGrants(prefixes, tuple(port_sets.values()), left - entries.left, number)
+        while enclosing and enclosing[-1][0] < first:
+            enclosing.pop()  # it ends before this prefix
+
+        ports = first_ports[key]
+        inherited_ports = [enclosing[-1][1]] if enclosing else []
+        if inherited_ports or key in further_ports:
+            ports = yield from unions.union({ports, *further_ports.get(key, ()), *inherited_ports})
+            if ports in inherited_ports:
+                continue  # the enclosing prefix already allows the same ports
+
+        # Prefixes with the same ports share the map entries of those ports.
+        entries.spend(1 if ports.id in port_sets else 1 + ports.entries)
+        prefixes[key] = port_sets.setdefault(ports.id, ports)
+        hash_input.extend((key, ports.id))
+        last = first + (1 << (32 - length)) - 1
+        enclosing.append((last, ports))
+
+    grants_id = content_id(hash_input.tobytes()) if prefixes else 0
+    return AddressGrants(prefixes, tuple(port_sets.values()), entries_before - entries.left, grants_id)

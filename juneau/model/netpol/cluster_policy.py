@@ -85,11 +85,12 @@ class ClusterRule(NamedTuple):
         return content_id(self.title) >> 32 or 1
 
 
-def deny_all(title: str, direction: Direction) -> ClusterRule:
+def make_deny_all_rule(title: str, direction: Direction) -> ClusterRule:
     return ClusterRule(title, direction, Action.DENY, networks=(ANY,))
 
 
 def port_number(protocol: int, port: int) -> int:
+    """Return the 32-bit number by which rules match this port of this protocol."""
     return protocol << 16 | port
 
 
@@ -102,7 +103,7 @@ def unknown_port(protocol: int) -> int:
 
 @dataclass(slots=True, unsafe_hash=True)
 class ClusterPolicy:
-    """A converted ClusterNetworkPolicy. It is compared and hashed by its name and `number`, a hash of its
+    """A converted ClusterNetworkPolicy. It is compared and hashed by its name and `id`, a hash of its
     content.
     """
 
@@ -113,10 +114,10 @@ class ClusterPolicy:
     rules: tuple[ClusterRule, ...] = field(compare=False)
     shortfalls: tuple[str, ...] = field(default=(), compare=False)
     """A message for each part of the policy that juneau does not honour."""
-    number: int = field(init=False, repr=False)
+    id: int = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        self.number = content_id(repr(self))
+        self.id = content_id(repr(self))
 
 
 @dataclass(frozen=True, slots=True)

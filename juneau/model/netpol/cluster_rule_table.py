@@ -34,7 +34,7 @@ from juneau.model.netpol.cluster_policy import (
     PodSelection,
     Prefix,
     Tier,
-    deny_all,
+    make_deny_all_rule,
     port_number,
     unknown_port,
 )
@@ -71,27 +71,34 @@ class PodRules(NamedTuple):
         return bool(self.maybe_subject or self.maybe_peer)
 
     @property
-    def possible(self) -> PodRules:
+    def including_uncertain(self) -> PodRules:
+        """A copy in which the Pass rules that may match, depending on unknown labels, count as matching."""
         return PodRules(self.as_subject | self.maybe_subject, self.as_peer | self.maybe_peer)
 
 
 class PrefixRules:
+    """The set of rules that lists each prefix, of addresses or of ports. A set has one bit for each rule."""
+
     def __init__(self) -> None:
         self.listed: dict[Prefix, int] = {ANY: 0}
         self._lengths = {0}
 
     def add(self, prefixes: Iterable[Prefix], rules: int) -> None:
+        """Record that `rules`, a set with one bit for each rule, list these prefixes."""
         for prefix in prefixes:
             self.listed[prefix] = self.listed.get(prefix, 0) | rules
-            self._lengths.add(prefix[1])
+            _, length = prefix
+            self._lengths.add(length)
 
-    def containing(self, value: int, length: int = 32) -> int:
-        found = 0
-        for each in self._lengths:
-            if each <= length:
-                host_bits = 32 - each
-                found |= self.listed.get((value >> host_bits << host_bits, each), 0)
-        return found
+    def rules_containing(self, value: int, length: int = 32) -> int:
+        """Return the bit set of the rules that list a prefix which contains the prefix `value`/`length`."""
+        rules = 0
+        for listed_length in self._lengths:
+            if listed_length <= length:
+                host_bits = 32 - listed_length
+                prefix_start = value >> host_bits << host_bits
+                rules |= self.listed.get((prefix_start, listed_length), 0)
+        return rules
 
 
 class _SelectionRules:
@@ -104,22 +111,38 @@ class _SelectionRules:
         self._by_label: defaultdict[tuple[str, str] | None, dict[PodSelection, int]] = defaultdict(dict)
 
     def add(self, selection: PodSelection, rules: int) -> None:
-        needed = next((each for each in selection.namespaces.requirements if each.operator == "In"), None)
-        for label in [(needed.key, value) for value in needed.values] if needed else [None]:
+        """Record that `rules`, a set with one bit for each rule, use this selection of Pods."""
+        # A namespace can match only if it has one of the labels of an `In` requirement. A selection without
+        # such a requirement is stored under None, which is checked for every Pod.
+        labels: list[tuple[str, str] | None] = [None]
+        for requirement in selection.namespaces.requirements:
+            if requirement.operator == "In":
+                labels = [(requirement.key, value) for value in requirement.values]
+                break
+
+        for label in labels:
             self._by_label[label][selection] = self._by_label[label].get(selection, 0) | rules
 
-    def matching(self, namespace: Labels, pod: Labels, assumed: int) -> int:
-        found = 0
-        for label in self._by_label if namespace is None else (None, *namespace.items()):
-            for each, rules in self._by_label.get(label, {}).items():
-                found |= rules & _mask(each.namespaces, namespace, assumed) & _mask(each.pods, pod, assumed)
-        return found
+    def rules_selecting(self, namespace_labels: Labels, pod_labels: Labels, assumed: int) -> int:
+        """Return the bit set of the rules that select a Pod. Labels are None if they are unknown. A selector
+        that depends on unknown labels matches only in the rules `assumed`.
+        """
+        # If the namespace's labels are unknown, any selection may match.
+        index_keys = self._by_label if namespace_labels is None else (None, *namespace_labels.items())
+
+        selecting_rules = 0
+        for label in index_keys:
+            for selection, rules in self._by_label.get(label, {}).items():
+                namespace_mask = _match_mask(selection.namespaces, namespace_labels, assumed)
+                pod_mask = _match_mask(selection.pods, pod_labels, assumed)
+                selecting_rules |= rules & namespace_mask & pod_mask
+        return selecting_rules
 
 
 class RuleTable:
     def __init__(self, policies: Iterable[ClusterPolicy] = ()) -> None:
-        ordered = sorted(policies, key=lambda each: (each.tier, each.priority, each.name))
-        self.generation = content_id(repr([each.number for each in ordered]))
+        ordered = sorted(policies, key=lambda policy: (policy.tier, policy.priority, policy.name))
+        self.generation = content_id(repr([policy.id for policy in ordered]))
         self.rules: dict[int, ClusterRule] = {}
         """The rules, by slot."""
         self.networks = PrefixRules()
@@ -135,11 +158,16 @@ class RuleTable:
         self._peers = _SelectionRules()
         self._nodes: defaultdict[Selector, int] = defaultdict(int)
         self._port_names: defaultdict[str, int] = defaultdict(int)
+
         for direction, tier in _SLOTS:
-            self._fill(direction, tier, (each for each in ordered if each.tier is tier))
+            self._fill_slots(direction, tier, (policy for policy in ordered if policy.tier is tier))
         self.by_id = {rule.id: rule for rule in self.rules.values()}
-        self.unknown = self.of_pod(None, None)
-        any_peer = self.unknown.possible.as_peer | self.of_node(None).possible.as_peer
+
+        # BPF needs rules for a Pod whose labels have not arrived, and for an address that it does not know.
+        self.unknown = self.rules_of_pod(None, None)
+        any_peer = (
+            self.unknown.including_uncertain.as_peer | self.rules_of_node(None).including_uncertain.as_peer
+        )
         self.missing = self.unknown._replace(
             as_peer=any_peer & self._denials, maybe_peer=any_peer & self._admin_passes
         )
@@ -147,80 +175,111 @@ class RuleTable:
         node, or neither. To fail closed, every Deny rule with a peer of Pods or nodes matches it as a peer.
         """
 
-    def of_pod(self, namespace: Labels, pod: PolicyPod | None) -> PodRules:
-        """Return the rules that match a Pod whose namespace has the labels `namespace`. None stands for an
-        unknown value.
+    def rules_of_pod(self, namespace_labels: Labels, pod: PolicyPod | None) -> PodRules:
+        """Return the rules that match a Pod whose namespace has the labels `namespace_labels`. None stands
+        for an unknown value.
         """
-        labels = pod.labels if pod else None
-        by_port: dict[tuple[int, int], int] = {}
+        pod_labels = pod.labels if pod else None
+        rules_by_port: dict[tuple[int, int], int] = {}
         for (protocol, name), port in pod.ports if pod else ():
             if name in self._port_names:
-                by_port[protocol, port] = by_port.get((protocol, port), 0) | self._port_names[name]
-        as_subject, maybe_subject = self._selecting(self._subjects, namespace, labels)
-        as_peer, maybe_peer = self._selecting(self._peers, namespace, labels)
+                rules_by_port[protocol, port] = (
+                    rules_by_port.get((protocol, port), 0) | self._port_names[name]
+                )
+        are_ports_known = pod_labels is not None and len(rules_by_port) <= POD_NAMED_PORTS
+
+        as_subject, maybe_subject = self._rules_selecting(self._subjects, namespace_labels, pod_labels)
+        as_peer, maybe_peer = self._rules_selecting(self._peers, namespace_labels, pod_labels)
+        # A Pass rule whose subject is unknown selects no Pod for certain. In the Admin tier, it may select
+        # any.
         return PodRules(
-            as_subject & ~self._without_subject,
-            as_peer,
-            None if labels is None or len(by_port) > POD_NAMED_PORTS else by_port,
-            maybe_subject | (self._without_subject & self._admin_passes),
-            maybe_peer,
+            as_subject=as_subject & ~self._without_subject,
+            as_peer=as_peer,
+            by_port=rules_by_port if are_ports_known else None,
+            maybe_subject=maybe_subject | (self._without_subject & self._admin_passes),
+            maybe_peer=maybe_peer,
         )
 
-    def _selecting(self, rules: _SelectionRules, namespace: Labels, pod: Labels) -> tuple[int, int]:
-        """Return which of `rules` match a Pod with the labels `pod`, in a namespace with the labels
-        `namespace`. The second set has the Admin Pass rules that may match it too, depending on unknown
-        labels.
+    def _rules_selecting(
+        self, rules: _SelectionRules, namespace_labels: Labels, pod_labels: Labels
+    ) -> tuple[int, int]:
+        """Return two bit sets: those of `rules` that match a Pod, and the Admin Pass rules that may match it
+        too. Labels are None if they are unknown.
         """
-        found = rules.matching(namespace, pod, self._denials)
-        if namespace is not None and pod is not None:
-            return found, 0
-        return found, rules.matching(namespace, pod, self._admin_passes) & ~found
+        # To fail closed, a Deny rule matches if it depends on unknown labels.
+        matching = rules.rules_selecting(namespace_labels, pod_labels, assumed=self._denials)
+        if namespace_labels is not None and pod_labels is not None:
+            return matching, 0
+        possible = rules.rules_selecting(namespace_labels, pod_labels, assumed=self._admin_passes)
+        return matching, possible & ~matching
 
-    def of_node(self, labels: Labels) -> PodRules:
-        found = 0
+    def rules_of_node(self, labels: Labels) -> PodRules:
+        """Return the rules that have a node with these labels as their peer.
+
+        If the labels are unknown (None), a Deny rule that depends on them matches, and an Admin Pass rule may
+        match.
+        """
+        matching = 0
         possible = 0
         for selector, rules in self._nodes.items():
-            found |= rules & _mask(selector, labels, self._denials)
-            possible |= rules & _mask(selector, labels, self._admin_passes)
-        return PodRules(as_peer=found, maybe_peer=possible & ~found)
+            matching |= rules & _match_mask(selector, labels, self._denials)
+            possible |= rules & _match_mask(selector, labels, self._admin_passes)
+        return PodRules(as_peer=matching, maybe_peer=possible & ~matching)
 
-    def name_slots(self, subject: PodRules, most: int = POD_NAME_RULES) -> list[int]:
-        """Return the slots of the first `most` rules with `domainNames` that select a Pod. `subject` has the
+    def domain_name_slots(self, subject: PodRules, limit: int = POD_NAME_RULES) -> list[int]:
+        """Return the slots of the first `limit` rules with `domainNames` that select a Pod. `subject` has the
         rules that match that Pod.
         """
-        return list(islice(_slots(subject.as_subject & self._with_domain_names), most))
+        return list(islice(_slots_of(subject.as_subject & self._with_domain_names), limit))
 
-    def matching(
+    def matching_rules(
         self, subject: PodRules, peer: PodRules, address: IPv4Address, protocol: int, port: int
     ) -> int:
         """Return the set of rules, of both directions, that match a connection with a peer at `address`."""
-        found = 0
-        networks = self.networks.containing(int(address))
-        ingress = (1 << DIRECTION_RULES) - 1
-        for named, rules in ((subject.by_port, ingress), (peer.by_port, ~ingress)):
-            ports = self.ports.containing(port_number(protocol, port))
-            if port:
-                ports |= self.named_port_denials if named is None else named.get((protocol, port), 0)
-            certain = rules & subject.as_subject & ports & (peer.as_peer | networks)
-            found |= certain
-            if certain and self.rules[next(_slots(certain))].action is Action.ACCEPT:
-                if named is None or protocol == SCTP:
-                    ports |= self.ports.containing(unknown_port(protocol)) & self._admin_passes
-                found |= rules & subject.possible.as_subject & ports & (peer.possible.as_peer | networks)
-        return found
+        network_rules = self.networks.rules_containing(int(address))
+        ingress_rules = (1 << DIRECTION_RULES) - 1
+        egress_rules = ~ingress_rules
 
-    def deciding(self, matching: int, direction: Direction, tier: Tier) -> ClusterRule | None:
+        # A named port is resolved in the destination: the subject for ingress, and the peer for egress.
+        matching = 0
+        for rules_by_named_port, direction_rules in (
+            (subject.by_port, ingress_rules),
+            (peer.by_port, egress_rules),
+        ):
+            port_rules = self.ports.rules_containing(port_number(protocol, port))
+            if port:
+                if rules_by_named_port is None:
+                    port_rules |= self.named_port_denials  # the port may have any name, so fail closed
+                else:
+                    port_rules |= rules_by_named_port.get((protocol, port), 0)
+            certain = direction_rules & subject.as_subject & port_rules & (peer.as_peer | network_rules)
+            matching |= certain
+
+            # A Pass rule that only may match can override an Accept, but never a Deny.
+            if certain and self.rules[next(_slots_of(certain))].action is Action.ACCEPT:
+                if rules_by_named_port is None or protocol == SCTP:
+                    port_rules |= self.ports.rules_containing(unknown_port(protocol)) & self._admin_passes
+                subject_rules = subject.including_uncertain.as_subject
+                peer_rules = peer.including_uncertain.as_peer | network_rules
+                matching |= direction_rules & subject_rules & port_rules & peer_rules
+        return matching
+
+    def deciding_rule(self, matching: int, direction: Direction, tier: Tier) -> ClusterRule | None:
         """Return the rule of a tier that accepts or denies a connection, or None if the next tier decides.
         `matching` is the set of rules that match the connection.
         """
-        rule = next((self.rules[each] for each in _slots(matching) if each in _SLOTS[direction, tier]), None)
-        return rule if rule and rule.action is not Action.PASS else None
+        for slot in _slots_of(matching):
+            if slot in _SLOTS[direction, tier]:
+                # Only the tier's first matching rule counts.
+                rule = self.rules[slot]
+                return None if rule.action is Action.PASS else rule
+        return None
 
     def tier_of(self, rule: ClusterRule) -> Tier:
         is_admin = any(self.rules.get(slot) is rule for slot in _SLOTS[rule.direction, Tier.ADMIN])
         return Tier.ADMIN if is_admin else Tier.BASELINE
 
-    def _fill(self, direction: Direction, tier: Tier, policies: Iterable[ClusterPolicy]) -> None:
+    def _fill_slots(self, direction: Direction, tier: Tier, policies: Iterable[ClusterPolicy]) -> None:
         """Put the rules of one direction and tier into their slots.
 
         A rule does not fit if only the last slot is left, or if it would exceed `PREFIXES`. From the first
@@ -228,20 +287,26 @@ class RuleTable:
         policies.
         """
         slot = _SLOTS[direction, tier][0]
-        last = _SLOTS[direction, tier][-1]
-        excess = deny_all(f"ClusterNetworkPolicies above the quota of {tier} {direction} rules", direction)
+        last_slot = _SLOTS[direction, tier][-1]
+        overflow_rule = make_deny_all_rule(
+            f"ClusterNetworkPolicies above the quota of {tier} {direction} rules", direction
+        )
         for policy in policies:
-            for rule in (each for each in policy.rules if each.direction is direction):
-                prefixes = self.networks.listed, self.ports.listed, rule.networks, rule.ports
-                if slot == last or sum(map(len, prefixes)) > PREFIXES:
-                    slot = last
+            for rule in policy.rules:
+                if rule.direction is not direction:
+                    continue
+                listed_prefixes = len(self.networks.listed) + len(self.ports.listed)
+                new_prefixes = len(rule.networks) + len(rule.ports)
+                if slot == last_slot or listed_prefixes + new_prefixes > PREFIXES:
+                    slot = last_slot
                     self.over_quota.add(policy.name)
-                    self._add(last, policy.subject, excess)
+                    self._add_rule(last_slot, policy.subject, overflow_rule)
                 else:
-                    self._add(slot, policy.subject, rule)
+                    self._add_rule(slot, policy.subject, rule)
                     slot += 1
 
-    def _add(self, slot: int, subject: PodSelection, rule: ClusterRule) -> None:
+    def _add_rule(self, slot: int, subject: PodSelection, rule: ClusterRule) -> None:
+        """Put a rule into a slot, and set the slot's bit in each index that the rule belongs to."""
         self.rules[slot] = rule
         bit = 1 << slot
         self._subjects.add(subject, bit)
@@ -255,6 +320,8 @@ class RuleTable:
             self._port_names[name] |= bit
         if rule.domain_names:
             self._with_domain_names |= bit
+
+        # Where labels or ports are unknown, Deny and Pass rules are treated specially, so as to fail closed.
         if rule.action is Action.DENY:
             self._denials |= bit
             if rule.port_names:
@@ -267,11 +334,11 @@ class RuleTable:
 
 
 @lru_cache(maxsize=1)
-def table_of(*policies: ClusterPolicy) -> RuleTable:
+def cached_rule_table(*policies: ClusterPolicy) -> RuleTable:
     return RuleTable(policies)
 
 
-def _mask(selector: Selector, labels: Labels, assumed: int) -> int:
+def _match_mask(selector: Selector, labels: Labels, assumed: int) -> int:
     """Return the set of rules in which a selector would match these labels: all (-1) or none (0).
 
     If the labels are unknown and the selector depends on them, return `assumed`.
@@ -281,8 +348,9 @@ def _mask(selector: Selector, labels: Labels, assumed: int) -> int:
     return assumed if labels is None else 0
 
 
-def _slots(rules: int) -> Iterator[int]:
+def _slots_of(rules: int) -> Iterator[int]:
     """Yield the slot of each rule in a set, the lowest first."""
     while rules:
-        yield (rules & -rules).bit_length() - 1
-        rules &= rules - 1
+        lowest_bit = rules & -rules
+        yield lowest_bit.bit_length() - 1
+        rules ^= lowest_bit

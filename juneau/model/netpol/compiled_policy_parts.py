@@ -60,7 +60,7 @@ class PolicyPart(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class RuleSet:
-    number: int
+    id: int
     namespace: str
     direction: Direction
     selectors: frozenset[int]
@@ -95,4 +95,4 @@ class PolicyChanges:
 
     def parts(self) -> list[PolicyPart]:
         """Return the changed parts, in the order in which they must be written."""
-        return [part for of_layer in self._parts.values() for part in of_layer]
+        return [part for layer_parts in self._parts.values() for part in layer_parts]

@@ -7,8 +7,12 @@ from typing import Final
 from juneau.model.netpol.semantics import Direction
 
 
-def reason_of(direction: Direction, *, audit: bool) -> str:
-    return f"{direction.value.capitalize()}{'WouldBeDenied' if audit else 'Denied'}"
+def denial_reason(direction: Direction, *, audit: bool) -> str:
+    """Return the Event's reason, such as `IngressDenied`, or `IngressWouldBeDenied` in audit mode."""
+    outcome = "WouldBeDenied" if audit else "Denied"
+    return direction.value.capitalize() + outcome
 
 
-REASONS: Final = frozenset(reason_of(each, audit=audit) for each in Direction for audit in (False, True))
+REASONS: Final = frozenset(
+    denial_reason(direction, audit=audit) for direction in Direction for audit in (False, True)
+)

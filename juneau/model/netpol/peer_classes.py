@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from juneau.base.interruptible_work import Budget, Steps, batched
 from juneau.model.netpol.port_sets import content_id
-from juneau.model.netpol.semantics import PeerSelector, PolicyPod, Selector
+from juneau.model.netpol.semantics import NO_NAMED_PORT, PeerSelector, PolicyPod, Selector
 
 _PER_STEP: Final = 64
 _PORTS_PER_COMPARISON: Final = 8
@@ -33,12 +33,12 @@ _K = TypeVar("_K")
 LabelsOf: TypeAlias = Callable[[str], Mapping[str, str] | None]
 """A function that returns the labels of a namespace, or None if they are not known."""
 _Match: TypeAlias = tuple[int, tuple[int, ...]]
-"""The id of a PeerSelector that matches a Pod, and the Pod's numbers for the selector's named port, or (0,)
-if the selector has none.
+"""The id of a PeerSelector that matches a Pod, and the Pod's numbers for the selector's named port, or
+NO_NAMED_PORT if the selector has none.
 """
 _Matches: TypeAlias = tuple[_Match, ...]
 """The selectors that match one Pod, sorted. Each item has a selector's id, and the Pod's numbers for that
-selector's named port, or (0,) if it has none.
+selector's named port, or NO_NAMED_PORT if it has none.
 """
 
 
@@ -74,56 +74,65 @@ class PeerIndex:
         is built on first use.
         """
 
-    def put(self, peer_key: int, member: PolicyPod | None) -> None:
-        old = self.members.pop(peer_key, None)
-        if old:
-            _discard(self.namespaces, old.namespace, peer_key)
+    def put(self, peer_key: int, pod: PolicyPod | None) -> None:
+        """Add or replace the Pod with this peer key, and update the indexes. None removes the Pod."""
+        old_pod = self.members.pop(peer_key, None)
+        if old_pod:
+            _remove_from_index(self.namespaces, old_pod.namespace, peer_key)
             if self._by_label is not None:
-                for key in _labels(old):
-                    _discard(self._by_label, key, peer_key)
-        if member is not None:
-            self.members[peer_key] = member
-            self.namespaces.setdefault(member.namespace, set()).add(peer_key)
+                for key in _label_keys(old_pod):
+                    _remove_from_index(self._by_label, key, peer_key)
+        if pod is not None:
+            self.members[peer_key] = pod
+            self.namespaces.setdefault(pod.namespace, set()).add(peer_key)
             if self._by_label is not None:
-                _index(self._by_label, peer_key, member)
+                _add_to_label_index(self._by_label, peer_key, pod)
 
-    def labelled(self, pods: PeerSelector) -> Steps[list[set[int]] | None]:
-        """Return the candidates for the selector `pods`, as sets of peer keys: the Pods that meet the one of
-        its `In` requirements that the fewest Pods meet. Return None if it has no such requirement.
+    def find_candidates(self, peer_selector: PeerSelector) -> Steps[list[set[int]] | None]:
+        """Return the Pods that may match a selector, as sets of peer keys, so that the caller need not
+        compare all Pods. Return None if the selector has no `In` requirement, because the index cannot help
+        then.
         """
-        needed = [each for each in pods.selector.requirements if each.operator == "In"]
-        if not needed:
+        requirements = peer_selector.selector.requirements
+        in_requirements = [requirement for requirement in requirements if requirement.operator == "In"]
+        if not in_requirements:
             return None
+
         if self._by_label is None:
-            made: dict[tuple[str, str, str], set[int]] = {}
-            for peer_key, member in self.members.items():
-                _index(made, peer_key, member)
+            new_index: dict[tuple[str, str, str], set[int]] = {}
+            for peer_key, pod in self.members.items():
+                _add_to_label_index(new_index, peer_key, pod)
                 yield
-            self._by_label = made
-        index = self._by_label
-        namespace = pods.namespace
-        choices = ([index.get((namespace, key, each)) for each in set(values)] for key, _, values in needed)
-        return min((list(filter(None, each)) for each in choices), key=lambda sets: sum(map(len, sets)))
+            self._by_label = new_index
+
+        # A Pod must meet every requirement, so the requirement with the fewest Pods gives the best
+        # candidates.
+        namespace = peer_selector.namespace
+        candidates_per_requirement = []
+        for key, _, values in in_requirements:
+            peer_key_sets = (self._by_label.get((namespace, key, value)) for value in set(values))
+            candidates_per_requirement.append([peer_keys for peer_keys in peer_key_sets if peer_keys])
+        return min(candidates_per_requirement, key=lambda sets: sum(map(len, sets)))
 
 
 class PeerSelectorIndex:
     """The PeerSelectors that define the classes."""
 
     def __init__(self) -> None:
-        self.all: dict[int, PeerSelector] = {}
+        self.by_id: dict[int, PeerSelector] = {}
         self.by_namespace: dict[str, list[PeerSelector]] = {}
         self.cost = 0
         """The estimated number of comparisons that checking one Pod against all selectors takes."""
 
-    def add(self, pods: PeerSelector) -> None:
-        self.all[pods.number] = pods
-        self.by_namespace.setdefault(pods.namespace, []).append(pods)
-        self.cost += pods.cost
+    def add(self, selector: PeerSelector) -> None:
+        self.by_id[selector.id] = selector
+        self.by_namespace.setdefault(selector.namespace, []).append(selector)
+        self.cost += selector.cost
 
 
 @dataclass(slots=True)
 class _Class:
-    matched: _Matches
+    matches: _Matches
     peer_keys: set[int] = field(default_factory=set)
 
 
@@ -148,193 +157,236 @@ class PeerClasses:
     def __init__(self, peers: PeerIndex, labels_of: LabelsOf) -> None:
         self.peers = peers
         self._labels_of = labels_of
-        self.at: dict[int, int] = {}
+        self.class_ids: dict[int, int] = {}
         """The id of each Pod's class, by peer key. A Pod that no selector matches has no entry."""
         self.by_selector: dict[int, dict[int, tuple[int, ...]]] = {}
         """The classes that each selector matches, by the selector's id. Each class id is mapped to its Pods'
-        numbers for the selector's named port, or to (0,) if the selector has none.
+        numbers for the selector's named port, or to NO_NAMED_PORT if the selector has none.
         """
-        self.named_ports: Counter[int] = Counter()
+        self.named_port_counts: Counter[int] = Counter()
         """For the id of each selector with a named port, how many port numbers that name stands for, summed
         over the classes that the selector matches. Each needs one map entry.
         """
-        self.matches = 0
+        self.match_count = 0
         """The number of pairs of a Pod and a selector that matches it."""
         self.outdated: set[int] = set()
         """The peer keys that the next `update` classifies again, because their Pods were added, changed or
         removed, or the labels of their namespace have changed.
         """
-        self.is_new = True
+        self.needs_full_update = True
         """Whether all peer keys must be classified again."""
-        self.is_closed = False
+        self.is_over_quota = False
         """Whether classifying the group has exceeded the quota for comparisons of selectors with Pods. None
         of its Pods has a class then.
         """
-        self.moves = ClassChanges()
+        self.changes = ClassChanges()
         self._classes: dict[int, _Class] = {}
 
-    def example(self, number: int) -> PolicyPod | None:
-        found = self._classes.get(number)
-        return self.peers.members.get(next(iter(found.peer_keys))) if found else None
+    def example_pod(self, class_id: int) -> PolicyPod | None:
+        """Return any Pod of the class, or None if there is no such class."""
+        peer_class = self._classes.get(class_id)
+        return self.peers.members.get(next(iter(peer_class.peer_keys))) if peer_class else None
 
     def update(
-        self, selectors: PeerSelectorIndex, fresh: Collection[PeerSelector], work: Budget
+        self, selectors: PeerSelectorIndex, new_selectors: Collection[PeerSelector], work: Budget
     ) -> Steps[None]:
-        """Classify the Pods that have changed by all `selectors`, and all Pods by the `fresh` selectors,
-        which were added since the last call. Raise OverQuota if the comparisons exceed the budget `work`.
+        """Classify the Pods that have changed by all `selectors`, and all Pods by `new_selectors`, which were
+        added since the last call. Raise OverQuota if the comparisons exceed the budget `work`.
         """
         outdated = self.outdated
         self.outdated = set()
-        if self.is_closed and not self.is_new:
-            return
-        if self.is_new or 2 * len(outdated) * selectors.cost > work.left:
-            self.is_new = False
-            self.is_closed = False
-            wanted = yield from self._match_selectors(selectors.all.values(), work)
-            outdated = set(self.at)
+        if self.is_over_quota and not self.needs_full_update:
+            return  # no Pod has a class until the owner asks for another try
+
+        # Comparing Pod by Pod cannot use the index of labels, so with many Pods it could exceed the budget.
+        has_many_changed_pods = 2 * len(outdated) * selectors.cost > work.left
+        if self.needs_full_update or has_many_changed_pods:
+            self.needs_full_update = False
+            self.is_over_quota = False
+            matches_by_peer = yield from self._match_selectors(selectors.by_id.values(), work)
+            outdated = set(self.class_ids)
         else:
-            wanted = yield from self._match_selectors(fresh, work)
-            for peer_key, matched in wanted.items():
-                matched.extend(self._matched_at(peer_key))
+            matches_by_peer = yield from self._match_selectors(new_selectors, work)
+            for peer_key, matches in matches_by_peer.items():
+                matches.extend(self._matches_of(peer_key))  # the earlier selectors still match
                 yield
             for peer_key in outdated:
-                wanted[peer_key] = yield from self._match_peer(peer_key, selectors, work)
-        numbers: dict[_Matches, int] = {}
-        for peer_key in outdated.union(wanted):
-            yield from self._move(peer_key, tuple(sorted(wanted.get(peer_key, ()))), numbers)
+                matches_by_peer[peer_key] = yield from self._match_peer(peer_key, selectors, work)
 
-    def close(self) -> Steps[None]:
-        self.is_new = False
-        self.is_closed = True
-        for peer_key in list(self.at):
-            yield from self._move(peer_key, (), {})
+        class_id_cache: dict[_Matches, int] = {}
+        for peer_key in outdated.union(matches_by_peer):
+            sorted_matches = tuple(sorted(matches_by_peer.get(peer_key, ())))
+            yield from self._move_to_class(peer_key, sorted_matches, class_id_cache)
+
+    def fail_closed(self) -> Steps[None]:
+        """Take every Pod out of its class, because the group is over quota. No selector allows these Pods
+        then.
+        """
+        self.needs_full_update = False
+        self.is_over_quota = True
+        for peer_key in list(self.class_ids):
+            yield from self._move_to_class(peer_key, matches=(), class_id_cache={})
 
     def _match_selectors(
-        self, asked: Collection[PeerSelector], work: Budget
+        self, selectors: Collection[PeerSelector], work: Budget
     ) -> Steps[dict[int, list[_Match]]]:
-        found: defaultdict[int, list[_Match]] = defaultdict(list)
-        covered: dict[Selector, list[set[int]]] = {}
-        compare: Callable[[PolicyPod], tuple[int, ...]]
-        for pods in asked:
-            work.spend(pods.cost)
-            candidates = yield from self.peers.labelled(pods)
-            compare = partial(self._compare, pods)
+        """Return which of `selectors` match each Pod, by peer key. Charge the comparisons to `work`."""
+        matches_by_peer: defaultdict[int, list[_Match]] = defaultdict(list)
+        namespace_cache: dict[Selector, list[set[int]]] = {}
+        matching_port_numbers: Callable[[PolicyPod], tuple[int, ...]]
+        for selector in selectors:
+            work.spend(selector.cost)
+            candidates = yield from self.peers.find_candidates(selector)
+            matching_port_numbers = partial(self._matching_port_numbers, selector)
             if candidates is None:
-                candidates = yield from self._covered(pods, covered, work)
-                compare = pods.numbers
-            work.spend(pods.cost * sum(map(len, candidates)))
-            plain = (pods.number, (0,))
-            members = self.peers.members
-            for batch in batched(chain.from_iterable(candidates), 1 + _PER_STEP // pods.cost):
-                if pods.port:
-                    work.spend(
-                        sum(len(members[peer_key].ports) for peer_key in batch) // _PORTS_PER_COMPARISON
-                    )
+                # No label narrows the search, so try all Pods in the selector's namespaces.
+                candidates = yield from self._peers_in_covered_namespaces(selector, namespace_cache, work)
+                matching_port_numbers = selector.matching_port_numbers
+
+            work.spend(selector.cost * sum(map(len, candidates)))
+            match_without_port = (selector.id, NO_NAMED_PORT)  # one tuple for all Pods saves memory
+            pods = self.peers.members
+            for batch in batched(chain.from_iterable(candidates), 1 + _PER_STEP // selector.cost):
+                if selector.port:
+                    port_count = sum(len(pods[peer_key].ports) for peer_key in batch)
+                    work.spend(port_count // _PORTS_PER_COMPARISON)
                 for peer_key in batch:
-                    numbers = compare(members[peer_key])
-                    if numbers:
-                        found[peer_key].append((pods.number, numbers) if pods.port else plain)
+                    port_numbers = matching_port_numbers(pods[peer_key])
+                    if port_numbers:
+                        match = (selector.id, port_numbers) if selector.port else match_without_port
+                        matches_by_peer[peer_key].append(match)
                 yield
             yield
-        return found
+        return matches_by_peer
 
-    def _covered(
-        self, pods: PeerSelector, known: dict[Selector, list[set[int]]], work: Budget
+    def _peers_in_covered_namespaces(
+        self, selector: PeerSelector, cache: dict[Selector, list[set[int]]], work: Budget
     ) -> Steps[list[set[int]]]:
-        """Return a set of peer keys for each namespace that the selector `pods` covers. The Pods' own labels
-        are not checked. `known` caches the result for each namespace selector.
+        """Return a set of peer keys for each namespace that `selector` covers. The Pods' own labels are not
+        checked. `cache` keeps the result for each namespace selector.
         """
-        wanted = pods.namespaces
-        namespaces = self.peers.namespaces
-        if isinstance(wanted, str):
-            return [namespaces.get(wanted, set())]
-        if wanted not in known:
-            names = wanted.names()
-            work.spend(pods.cost * len(namespaces if names is None else names))
-            known[wanted] = []
-            for name in namespaces if names is None else names:
-                if name in namespaces and pods.covers(name, self._labels_of(name)):
-                    known[wanted].append(namespaces[name])
+        peers_by_namespace = self.peers.namespaces
+        if isinstance(selector.namespaces, str):  # the name of one namespace
+            return [peers_by_namespace.get(selector.namespaces, set())]
+
+        namespace_selector = selector.namespaces
+        if namespace_selector not in cache:
+            # If the selector lists names, the other namespaces need not be compared.
+            listed_names = namespace_selector.listed_namespace_names()
+            candidate_names = peers_by_namespace.keys() if listed_names is None else listed_names
+            work.spend(selector.cost * len(candidate_names))
+            cache[namespace_selector] = []
+            for name in candidate_names:
+                if name in peers_by_namespace and selector.covers_namespace(name, self._labels_of(name)):
+                    cache[namespace_selector].append(peers_by_namespace[name])
                 yield
-        return known[wanted]
+        return cache[namespace_selector]
 
     def _match_peer(self, peer_key: int, selectors: PeerSelectorIndex, work: Budget) -> Steps[list[_Match]]:
-        member = self.peers.members.get(peer_key)
-        found = list[_Match]()
-        if member is not None:
-            for namespace in (member.namespace, ""):
-                for pods in selectors.by_namespace.get(namespace, ()):
-                    work.spend(pods.cost + (len(member.ports) // _PORTS_PER_COMPARISON if pods.port else 0))
-                    numbers = self._compare(pods, member)
-                    if numbers:
-                        found.append((pods.number, numbers))
-                    yield
-        return found
+        """Return which of `selectors` match the Pod with this peer key. Charge the comparisons to `work`."""
+        pod = self.peers.members.get(peer_key)
+        if pod is None:
+            return []  # it was removed
 
-    def _compare(self, pods: PeerSelector, member: PolicyPod) -> tuple[int, ...]:
-        is_covered = pods.covers(member.namespace, self._labels_of(member.namespace))
-        return pods.numbers(member) if is_covered else ()
+        matches: list[_Match] = []
+        for namespace in (pod.namespace, ""):  # "" has the selectors that choose namespaces by their labels
+            for selector in selectors.by_namespace.get(namespace, ()):
+                port_cost = len(pod.ports) // _PORTS_PER_COMPARISON if selector.port else 0
+                work.spend(selector.cost + port_cost)
+                port_numbers = self._matching_port_numbers(selector, pod)
+                if port_numbers:
+                    matches.append((selector.id, port_numbers))
+                yield
+        return matches
 
-    def _matched_at(self, peer_key: int) -> _Matches:
-        return self._classes[self.at[peer_key]].matched if peer_key in self.at else ()
+    def _matching_port_numbers(self, selector: PeerSelector, pod: PolicyPod) -> tuple[int, ...]:
+        """Return () if `selector` does not match the Pod or its namespace. Otherwise return the Pod's numbers
+        for the selector's named port, or NO_NAMED_PORT.
+        """
+        is_covered = selector.covers_namespace(pod.namespace, self._labels_of(pod.namespace))
+        return selector.matching_port_numbers(pod) if is_covered else ()
 
-    def _move(self, peer_key: int, matched: _Matches, numbers: dict[_Matches, int]) -> Steps[None]:
+    def _matches_of(self, peer_key: int) -> _Matches:
+        """Return the selectors that matched a Pod when it was last classified."""
+        class_id = self.class_ids.get(peer_key)
+        return () if class_id is None else self._classes[class_id].matches
+
+    def _move_to_class(
+        self, peer_key: int, matches: _Matches, class_id_cache: dict[_Matches, int]
+    ) -> Steps[None]:
+        """Put a Pod into the class of the Pods with these matching selectors, or into none if there are
+        none.
+        """
         yield
-        before = self._matched_at(peer_key)
-        if matched == before:
+        old_matches = self._matches_of(peer_key)
+        if matches == old_matches:
             return
-        self.moves.peer_keys.add(peer_key)
-        self.matches += len(matched) - len(before)
-        old = self.at.pop(peer_key, 0)
-        if old:
-            self._classes[old].peer_keys.remove(peer_key)
-            if not self._classes[old].peer_keys:
-                del self._classes[old]
-                yield from self._announce(old, before, is_there=False)
-        if matched:
-            number = numbers.get(matched)
-            if number is None:
-                number = content_id(marshal.dumps(matched, _MARSHAL_VERSION))
-                numbers[matched] = number
-            if number not in self._classes:
-                yield from self._announce(number, matched, is_there=True)
-                self._classes[number] = _Class(matched)
-            self._classes[number].peer_keys.add(peer_key)
-            self.at[peer_key] = number
+        self.changes.peer_keys.add(peer_key)
+        self.match_count += len(matches) - len(old_matches)
 
-    def _announce(self, number: int, matched: _Matches, *, is_there: bool) -> Steps[None]:
-        self.moves.classes.add(number)
-        by_selector = self.by_selector
-        sign = 1 if is_there else -1
-        for batch in batched(matched, _PER_STEP):
-            self.moves.selectors.update(map(_SELECTOR_ID, batch))
-            for selector_id, ports in batch:
-                if ports != (0,):
-                    self.named_ports[selector_id] += sign * len(ports)
-                if selector_id not in by_selector:
-                    by_selector[selector_id] = {number: ports}
-                elif is_there:
-                    by_selector[selector_id][number] = ports
-                elif len(by_selector[selector_id]) > 1:
-                    del by_selector[selector_id][number]
-                else:
-                    del by_selector[selector_id]
-                    del self.named_ports[selector_id]
+        # Leave the old class. A class exists only while it has Pods.
+        old_class_id = self.class_ids.pop(peer_key, 0)
+        if old_class_id:
+            self._classes[old_class_id].peer_keys.remove(peer_key)
+            if not self._classes[old_class_id].peer_keys:
+                del self._classes[old_class_id]
+                yield from self._unindex_class(old_class_id, old_matches)
+
+        # Join the new class, whose id is a hash of the matches.
+        if matches:
+            class_id = class_id_cache.get(matches)
+            if class_id is None:
+                class_id = content_id(marshal.dumps(matches, _MARSHAL_VERSION))
+                class_id_cache[matches] = class_id
+            if class_id not in self._classes:
+                yield from self._index_class(class_id, matches)
+                self._classes[class_id] = _Class(matches)
+            self._classes[class_id].peer_keys.add(peer_key)
+            self.class_ids[peer_key] = class_id
+
+    def _index_class(self, class_id: int, matches: _Matches) -> Steps[None]:
+        """Add a new class to the index of each selector that matches it, and note that in `changes`."""
+        self.changes.classes.add(class_id)
+        for batch in batched(matches, _PER_STEP):
+            self.changes.selectors.update(map(_SELECTOR_ID, batch))
+            for selector_id, port_numbers in batch:
+                if port_numbers != NO_NAMED_PORT:
+                    self.named_port_counts[selector_id] += len(port_numbers)
+                self.by_selector.setdefault(selector_id, {})[class_id] = port_numbers
+            yield
+
+    def _unindex_class(self, class_id: int, matches: _Matches) -> Steps[None]:
+        """Remove an empty class from the index of each selector that matches it, and note that in
+        `changes`.
+        """
+        self.changes.classes.add(class_id)
+        for batch in batched(matches, _PER_STEP):
+            self.changes.selectors.update(map(_SELECTOR_ID, batch))
+            for selector_id, port_numbers in batch:
+                if port_numbers != NO_NAMED_PORT:
+                    self.named_port_counts[selector_id] -= len(port_numbers)
+                del self.by_selector[selector_id][class_id]
+                if not self.by_selector[selector_id]:  # it was the selector's last class
+                    del self.by_selector[selector_id]
+                    del self.named_port_counts[selector_id]
             yield
 
 
-def _labels(member: PolicyPod) -> Iterator[tuple[str, str, str]]:
-    for key, value in (member.labels or {}).items():
-        yield member.namespace, key, value
+def _label_keys(pod: PolicyPod) -> Iterator[tuple[str, str, str]]:
+    """Yield the index keys of a Pod: each label with the Pod's namespace, and with "" for all namespaces."""
+    for key, value in (pod.labels or {}).items():
+        yield pod.namespace, key, value
         yield "", key, value
 
 
-def _index(by_label: dict[tuple[str, str, str], set[int]], peer_key: int, member: PolicyPod) -> None:
-    for key in _labels(member):
+def _add_to_label_index(
+    by_label: dict[tuple[str, str, str], set[int]], peer_key: int, pod: PolicyPod
+) -> None:
+    for key in _label_keys(pod):
         by_label.setdefault(key, set()).add(peer_key)
 
 
-def _discard(index: dict[_K, set[int]], key: _K, peer_key: int) -> None:
+def _remove_from_index(index: dict[_K, set[int]], key: _K, peer_key: int) -> None:
     index[key].remove(peer_key)
     if not index[key]:
         del index[key]

@@ -39,15 +39,15 @@ class NodeContext(NamedTuple):
 
 
 class VpcRules:
-    """The rule sets of one Vpc. Report with `use` which ones the Pods' interfaces use, and add those whose
-    policies have changed to `outdated`. Then run `settle`, which compiles them.
+    """The rule sets of one Vpc. Report with `add_users` which ones the Pods' interfaces use, and add those
+    whose policies have changed to `outdated`. Then run `settle`, which compiles them.
     """
 
     def __init__(self, name: str, context: NodeContext) -> None:
         self.name = name
         self._context = context
         self.sets: dict[int, RuleSet] = {}
-        self.sets_in: dict[str, dict[int, RuleSet]] = {}
+        self.sets_by_namespace: dict[str, dict[int, RuleSet]] = {}
         """The rule sets, by namespace and then by id."""
         self.classes = ClassGrants(name, context.labels_of)
         self.outdated: set[RuleSet] = set()
@@ -58,156 +58,182 @@ class VpcRules:
         namespaces, and compile again the rule sets that are over quota.
         """
         self._unused: set[RuleSet] = set()
-        self._kept: set[RuleSet] = set()
+        self._kept_unused: set[RuleSet] = set()
         """The unused rule sets that the last update did not drop, because it also moved Pods to other
         classes. An interface keeps its old rule set until the new one is written, so the old one needed
         grants for the new classes. The next update drops them.
         """
         self._address_entries: dict[str, int] = {}
 
-    def use(self, found: RuleSet, change: int) -> None:
+    def add_users(self, rule_set: RuleSet, change: int) -> None:
         """Add `change` to the number of interfaces that use a rule set."""
-        if not found.users:
-            self.sets[found.number] = found
-            self.sets_in.setdefault(found.namespace, {})[found.number] = found
-            self.outdated.add(found)
-        found.users += change
-        if found.users:
-            self._unused.discard(found)
+        if not rule_set.users:  # it is new, or may have missed changes while it was unused
+            self.sets[rule_set.id] = rule_set
+            self.sets_by_namespace.setdefault(rule_set.namespace, {})[rule_set.id] = rule_set
+            self.outdated.add(rule_set)
+        rule_set.users += change
+        if rule_set.users:
+            self._unused.discard(rule_set)
         else:
-            self._unused.add(found)
+            self._unused.add(rule_set)
 
     def parts(self) -> Iterator[PolicyPart]:
-        for found in self.sets.values():
-            yield from self._address_part(found)
+        for rule_set in self.sets.values():
+            yield from self._address_parts(rule_set)
         yield from self.classes.parts()
 
-    def parts_of(self, number: int) -> Iterator[PolicyPart]:
-        """Yield the parts of the BPF maps that the rule set with the id `number` needs for addresses and for
-        the Vpc's own Pods. Those for Pods of other Vpcs are left out.
+    def parts_of(self, rule_set_id: int) -> Iterator[PolicyPart]:
+        """Yield the parts of the BPF maps that the rule set with the id `rule_set_id` needs for addresses and
+        for the Vpc's own Pods. Those for Pods of other Vpcs are left out.
         """
-        yield from self._address_part(self.sets[number])
-        yield from self.classes.own_parts(number)
+        yield from self._address_parts(self.sets[rule_set_id])
+        yield from self.classes.own_parts(rule_set_id)
 
-    def problem(self, found: RuleSet, *, remote: bool = False) -> str:
+    def problem(self, rule_set: RuleSet, *, remote: bool = False) -> str:
         """Return why a rule set fails closed, or "" if it does not. With `remote`, check the quotas for peers
         in other Vpcs instead of those for the Vpc's own Pods.
         """
-        need = found.refusal or self.classes.refusal(found, remote=remote)
-        if not need:
+        exceeded_quota = rule_set.refusal or self.classes.exceeded_quota(rule_set, remote=remote)
+        if not exceeded_quota:
             return ""
-        return f"the NetworkPolicies of namespace {found.namespace} need, on this node, {need}"
+        return f"the NetworkPolicies of namespace {rule_set.namespace} need, on this node, {exceeded_quota}"
 
     def settle(self, changes: PolicyChanges) -> Steps[None]:
-        review = self.needs_review
+        """Compile the outdated rule sets, classify the Pods, and add the changed map parts to `changes`."""
+        is_review = self.needs_review
         self.needs_review = False
-        namespaces = (
-            set(self.sets_in) if review else {each.namespace for each in self.outdated | self._unused}
-        )
         outdated = self.outdated
         self.outdated = set()
-        yield from self._drop(self._unused if review else self._unused & (self._kept | outdated), changes)
-        for namespace in namespaces:
-            yield from self._compile(namespace, outdated, changes)
-        yield from self._watch(changes)
-        classes = self.classes
-        forget = review or (bool(namespaces) and classes.is_over_quota)
-        has_moved_pods = yield from classes.classify(retry=bool(namespaces), forget=forget)
-        if not has_moved_pods:
-            yield from self._drop(self._unused, changes)
-        is_newly_over_quota = yield from classes.count(self._address_entries, namespaces)
-        if is_newly_over_quota:  # the rule sets may fit without those that are unused
-            yield from self._drop(self._unused, changes)
-            yield from classes.classify(retry=False, forget=True)
-            yield from classes.count(self._address_entries, ())
-        yield from classes.grant(self.sets_in, changes)
-        self._kept = set(self._unused)
-        yield from self._watch(changes)
-        yield from self._report(self.sets_in if self.classes.is_over_quota else namespaces, changes)
 
-    def _watch(self, changes: PolicyChanges) -> Steps[None]:
+        # Drop the unused rule sets that no interface can still need, and compile those that have changed.
+        if is_review:
+            namespaces = set(self.sets_by_namespace)
+            droppable = self._unused
+        else:
+            namespaces = {rule_set.namespace for rule_set in outdated | self._unused}
+            droppable = self._unused & (self._kept_unused | outdated)
+        yield from self._drop_sets(droppable, changes)
+        for namespace in namespaces:
+            yield from self._compile_namespace(namespace, outdated, changes)
+
+        # Sort the Pods into classes. After a change of rule sets, what was over quota may fit.
+        yield from self._update_groups(changes)
+        classes = self.classes
+        has_changed_sets = bool(namespaces)
+        drop_unused = is_review or (has_changed_sets and classes.is_over_quota)
+        has_moved_pods = yield from classes.classify(
+            retry_over_quota=has_changed_sets, drop_unused=drop_unused
+        )
+        # An interface keeps its old rule set until the new one is written, so that needs the new classes too.
+        if not has_moved_pods:
+            yield from self._drop_sets(self._unused, changes)
+
+        is_newly_over_quota = yield from classes.check_quotas(self._address_entries, namespaces)
+        if is_newly_over_quota:  # the rule sets may fit without those that are unused
+            yield from self._drop_sets(self._unused, changes)
+            yield from classes.classify(retry_over_quota=False, drop_unused=True)
+            yield from classes.check_quotas(self._address_entries, ())
+
+        yield from classes.grant(self.sets_by_namespace, changes)
+        self._kept_unused = set(self._unused)
+        yield from self._update_groups(changes)  # the last peer selector may have been dropped
+
+        # A quota of the whole Vpc can also affect namespaces that have not changed.
+        affected_namespaces = self.sets_by_namespace if classes.is_over_quota else namespaces
+        yield from self._report_problems(affected_namespaces, changes)
+
+    def _update_groups(self, changes: PolicyChanges) -> Steps[None]:
         """Set which Pods are sorted into classes: those that the Vpc can reach, or none while no rule set has
         a peer selector. Add the BPF map entries for Pods that are no longer classified to `changes`.
         """
         if not self.classes.users_by_selector:
             self.is_reach_outdated = True
-            yield from self.classes.watch({}, changes)
+            yield from self.classes.set_groups({}, changes)
         elif self.is_reach_outdated:
             self.is_reach_outdated = False
-            yield from self.classes.watch(self._context.reach(self.name), changes)
+            yield from self.classes.set_groups(self._context.reach(self.name), changes)
 
-    def _address_part(self, found: RuleSet) -> Iterator[PolicyPart]:
-        if found.grants.addresses.entries:
-            yield PolicyPart(Layer.ADDRESSES, self.name, (found.number,))
+    def _address_parts(self, rule_set: RuleSet) -> Iterator[PolicyPart]:
+        """Yield the map part with the rule set's grants to addresses, if it has such grants."""
+        if rule_set.grants.addresses.entries:
+            yield PolicyPart(Layer.ADDRESSES, self.name, (rule_set.id,))
 
-    def _drop(self, sets: Collection[RuleSet], changes: PolicyChanges) -> Steps[None]:
-        for found in list(sets):
-            self._unused.remove(found)
-            del self.sets[found.number]
-            del self.sets_in[found.namespace][found.number]
-            if not self.sets_in[found.namespace]:
-                del self.sets_in[found.namespace]
-            yield from self.classes.unlink(found)
-            for part in self._address_part(found):
+    def _drop_sets(self, unused_sets: Collection[RuleSet], changes: PolicyChanges) -> Steps[None]:
+        """Forget these rule sets, and add their grants to addresses to `changes`, so that those are
+        removed.
+        """
+        for rule_set in list(unused_sets):
+            self._unused.remove(rule_set)
+            del self.sets[rule_set.id]
+            del self.sets_by_namespace[rule_set.namespace][rule_set.id]
+            if not self.sets_by_namespace[rule_set.namespace]:
+                del self.sets_by_namespace[rule_set.namespace]
+            yield from self.classes.unregister(rule_set)
+            for part in self._address_parts(rule_set):
                 changes.add(part)
-            found.grants = Grants()
+            rule_set.grants = Grants()
 
-    def _compile(self, namespace: str, outdated: set[RuleSet], changes: PolicyChanges) -> Steps[None]:
+    def _compile_namespace(
+        self, namespace: str, outdated: set[RuleSet], changes: PolicyChanges
+    ) -> Steps[None]:
         """Compile those rule sets of a namespace that are in use, and are in `outdated` or were over quota.
         The smallest come first, so that the largest are the ones that exceed the quota.
         """
-        used = [each for each in self.sets_in.get(namespace, {}).values() if each.users]
-        sizes = {each: 0 for each in used if each in outdated or each.refusal}
+        used = [rule_set for rule_set in self.sets_by_namespace.get(namespace, {}).values() if rule_set.users]
+        sizes = {rule_set: 0 for rule_set in used if rule_set in outdated or rule_set.refusal}
 
         # The rule sets that stay as they are keep their part of the namespace's two quotas.
-        others = [each for each in used if each not in sizes]
-        need = f"more than {NAMESPACE_WORK} list items and prefixes"
-        work = Budget(NAMESPACE_WORK - sum(each.work for each in others), need)
-        left = NAMESPACE_ENTRIES - sum(each.grants.addresses.entries for each in others)
+        unchanged = [rule_set for rule_set in used if rule_set not in sizes]
+        work_quota_text = f"more than {NAMESPACE_WORK} list items and prefixes"
+        work = Budget(NAMESPACE_WORK - sum(rule_set.work for rule_set in unchanged), work_quota_text)
+        entries_left = NAMESPACE_ENTRIES - sum(rule_set.grants.addresses.entries for rule_set in unchanged)
 
-        for found in sizes:
-            found.policies = self._context.policies(found)
-            for policy in found.policies:
-                sizes[found] += 1
+        # Measure the rule sets that must be compiled.
+        for rule_set in sizes:
+            rule_set.policies = self._context.policies(rule_set)
+            for policy in rule_set.policies:
+                sizes[rule_set] += 1
                 if policy.body.problem:
                     changes.problems[policy] = policy.body.problem
                 else:
-                    sizes[found] += policy.body.size
+                    sizes[rule_set] += policy.body.size
                 yield
-            yield from self.classes.unlink(found)
+            yield from self.classes.unregister(rule_set)
 
-        for found in sorted(sizes, key=lambda each: (sizes[each], each.number)):
-            before = found.grants.addresses
-            available = work.left
+        for rule_set in sorted(sizes, key=lambda rule_set: (sizes[rule_set], rule_set.id)):
+            old_addresses = rule_set.grants.addresses
+            work_before = work.left
             try:
-                work.spend(sizes[found])
-                entries = Budget(left, TOO_MANY_ENTRIES)
-                found.grants = yield from compile_grants(
-                    found.policies, found.direction, found.pod, work, entries
+                work.spend(sizes[rule_set])
+                entries = Budget(entries_left, TOO_MANY_ENTRIES)
+                rule_set.grants = yield from compile_grants(
+                    rule_set.policies, rule_set.direction, rule_set.pod, work, entries
                 )
-                yield from self.classes.link(found)
+                yield from self.classes.register(rule_set)
             except OverQuota as error:
                 # Fail closed: its Pods stay isolated, and nothing is allowed.
-                found.grants = Grants()
-                found.work = 0
-                found.refusal = str(error)
+                rule_set.grants = Grants()
+                rule_set.work = 0
+                rule_set.refusal = str(error)
             else:
-                found.work = available - work.left
-                found.refusal = ""
-                left = entries.left
-            if found.grants.addresses.number != before.number:
-                changes.add(PolicyPart(Layer.ADDRESSES, self.name, (found.number,)))
+                rule_set.work = work_before - work.left
+                rule_set.refusal = ""
+                entries_left = entries.left
+            if rule_set.grants.addresses.id != old_addresses.id:
+                changes.add(PolicyPart(Layer.ADDRESSES, self.name, (rule_set.id,)))
 
-        self._address_entries[namespace] = NAMESPACE_ENTRIES - left
+        self._address_entries[namespace] = NAMESPACE_ENTRIES - entries_left
         if not used:
             del self._address_entries[namespace]
 
-    def _report(self, namespaces: Collection[str], changes: PolicyChanges) -> Steps[None]:
+    def _report_problems(self, namespaces: Collection[str], changes: PolicyChanges) -> Steps[None]:
         """Record a problem for the largest policy of each rule set that is in use and over quota."""
         for namespace in namespaces:
-            for found in self.sets_in.get(namespace, {}).values():
-                problem = found.users and (self.problem(found) or self.problem(found, remote=True))
+            for rule_set in self.sets_by_namespace.get(namespace, {}).values():
+                problem = ""
+                if rule_set.users:
+                    problem = self.problem(rule_set) or self.problem(rule_set, remote=True)
                 if problem:
-                    largest = max(found.policies, key=lambda each: (each.body.size, each.name))
+                    largest = max(rule_set.policies, key=lambda policy: (policy.body.size, policy.name))
                     changes.problems.setdefault(largest, f"enforcement fails closed, because {problem}")
                 yield

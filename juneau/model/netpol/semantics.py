@@ -1,6 +1,6 @@
 """What a NetworkPolicy means: which Pods it isolates, and what it permits them. Pure.
 
-Selectors and ipBlocks are compared and hashed by a content id (`number`), in constant time.
+Selectors and ipBlocks are compared and hashed by a content id (`id`), in constant time.
 """
 
 from __future__ import annotations
@@ -20,6 +20,10 @@ from juneau.model.netpol.port_sets import PortSet, content_id, count_prefixes
 
 NAME_LABEL: Final = "kubernetes.io/metadata.name"
 """An API server gives this label to every namespace."""
+NO_NAMED_PORT: Final = (0,)
+"""Stands in for a Pod's port numbers when a selector without a named port matches the Pod. An empty tuple
+would mean that the selector does not match.
+"""
 
 
 class Direction(StrEnum):
@@ -42,7 +46,7 @@ class Requirement(NamedTuple):
                 return self.key in labels
             case "DoesNotExist":
                 return self.key not in labels
-        return False
+        return False  # an operator that only a later release knows
 
 
 @dataclass(slots=True, unsafe_hash=True)
@@ -52,31 +56,33 @@ class Selector:
     """
 
     requirements: tuple[Requirement, ...] = field(default=(), compare=False)
-    number: int = field(init=False, repr=False)
+    id: int = field(init=False, repr=False)
     cost: int = field(init=False, repr=False, compare=False)
     """The cost of one call of `matches`, in comparisons."""
 
     def __post_init__(self) -> None:
-        self.number = content_id(repr(self))
-        self.cost = sum(1 + len(each.values) // 32 for each in self.requirements)
+        self.id = content_id(repr(self))
+
+        # A requirement costs one comparison, and one more for every 32 of its values.
+        self.cost = sum(1 + len(requirement.values) // 32 for requirement in self.requirements)
 
     def matches(self, labels: Mapping[str, str] | None) -> bool:
         """Return whether the selector matches. If `labels` is None, they are unknown, and only the empty
         selector matches.
         """
-        for each in self.requirements:  # noqa: SIM110 (twice as fast as `all`)
-            if labels is None or not each.holds(labels):
+        for requirement in self.requirements:  # noqa: SIM110 (twice as fast as `all`)
+            if labels is None or not requirement.holds(labels):
                 return False
         return True
 
-    def names(self) -> set[str] | None:
+    def listed_namespace_names(self) -> set[str] | None:
         """Return the names of the only namespaces that the selector can match, or None if it does not list
         names.
         """
-        named = (
-            values for key, operator, values in self.requirements if (key, operator) == (NAME_LABEL, "In")
-        )
-        return next(map(set, named), None)
+        for key, operator, values in self.requirements:
+            if key == NAME_LABEL and operator == "In":
+                return set(values)
+        return None
 
 
 EVERYTHING: Final = Selector()
@@ -86,8 +92,8 @@ EVERYTHING: Final = Selector()
 class Block:
     """The addresses of an `ipBlock`."""
 
-    number: int
-    prefixes: int = field(compare=False)
+    id: int
+    prefix_count: int = field(compare=False)
     """The number of prefixes that cover the block."""
     bounds: tuple[int, ...] = field(compare=False)
     """The first address of each range and the address after its last, in ascending order."""
@@ -97,28 +103,36 @@ class Block:
         return ((first, end - 1) for first, end in zip(self.bounds[::2], self.bounds[1::2], strict=True))
 
     def has(self, address: IPv4Address) -> bool:
+        # The bounds are starts and ends in turn, so an address inside a range has an odd number before it.
         return bisect(self.bounds, int(address)) % 2 == 1
 
 
-def block(cidr: tuple[int, int], without: Iterable[tuple[int, int]] = ()) -> Steps[Block]:
+def make_block(cidr: tuple[int, int], without: Iterable[tuple[int, int]] = ()) -> Steps[Block]:
     """Return the Block with the addresses of `cidr` that are in none of `without`.
 
     Each CIDR is given as its first and its last address.
     """
     first, last = cidr
+    block_end = last + 1
+    # Each gap is packed into one number, because numbers sort fast. An extra gap ends the last range.
+    gaps = sorted(start << 32 | end for start, end in without)
+    gaps.append(block_end << 32)
+
     bounds: list[int] = []
-    prefixes = 0
-    for gap in [*sorted(start << 32 | end for start, end in without), (last + 1) << 32]:
-        end = min(gap >> 32, last + 1)
-        if first < end:
-            bounds += first, end
-            prefixes += count_prefixes(first, end - 1)
-        first = max(first, (gap & 0xFFFF_FFFF) + 1)
+    prefix_count = 0
+    for gap in gaps:
+        gap_first = gap >> 32
+        gap_last = gap & 0xFFFF_FFFF
+        range_end = min(gap_first, block_end)
+        if first < range_end:  # some addresses lie before this gap
+            bounds += first, range_end
+            prefix_count += count_prefixes(first, range_end - 1)
+        first = max(first, gap_last + 1)
         yield
-    return Block(content_id(array("Q", bounds).tobytes()), prefixes, tuple(bounds))
+    return Block(content_id(array("Q", bounds).tobytes()), prefix_count, tuple(bounds))
 
 
-ANYWHERE: Final = finish(block((0, 0xFFFF_FFFF)))
+ANYWHERE: Final = finish(make_block((0, 0xFFFF_FFFF)))
 
 
 class PortName(NamedTuple):
@@ -137,12 +151,12 @@ class PolicyPod:
     ports: tuple[tuple[PortName, int], ...] = ()
     name: str = ""
 
-    def numbers(self, name: PortName) -> list[int]:
+    def port_numbers(self, name: PortName) -> list[int]:
         """Return the numbers of the Pod's ports with this name. Each container may have one."""
-        return [number for each, number in self.ports if each == name]
+        return [number for port_name, number in self.ports if port_name == name]
 
 
-def dns_server(address: IPv4Address) -> PolicyPod:
+def make_dns_server_pod(address: IPv4Address) -> PolicyPod:
     """Return a made-up CoreDNS Pod at `address`, a Subnet's DNS address. It is in kube-system and has the
     label `k8s-app: kube-dns`, so that the usual rules for DNS allow that address.
     """
@@ -166,47 +180,48 @@ class PeerSelector:
     """
     port: PortName | None = field(default=None, compare=False)
     """A named port that selected Pods must have, or None."""
-    number: int = field(init=False)
+    id: int = field(init=False)
     cost: int = field(init=False, compare=False)
     """The cost of checking one Pod and its namespace against this selector, in comparisons. It is charged to
     the quota of work.
     """
 
     def __post_init__(self) -> None:
-        wanted = self.namespaces
-        if isinstance(wanted, str):
-            where = repr(wanted)
-            cost = 0
+        namespaces = self.namespaces
+        if isinstance(namespaces, str):
+            namespaces_text = repr(namespaces)
+            namespaces_cost = 0
         else:
-            where = str(wanted.number)
-            cost = wanted.cost
-        self.number = content_id(f"pods {where} {self.selector.number} {self.block.number} {self.port}")
-        self.cost = 1 + (cost + self.selector.cost) // 4
+            namespaces_text = str(namespaces.id)
+            namespaces_cost = namespaces.cost
+        self.id = content_id(f"pods {namespaces_text} {self.selector.id} {self.block.id} {self.port}")
+        self.cost = 1 + (namespaces_cost + self.selector.cost) // 4
 
     @property
     def namespace(self) -> str:
         """The name of the Pods' namespace, or "" if a selector chooses the namespaces."""
         return self.namespaces if isinstance(self.namespaces, str) else ""
 
-    def covers(self, namespace: str, labels: Mapping[str, str] | None) -> bool:
+    def covers_namespace(self, namespace: str, labels: Mapping[str, str] | None) -> bool:
         """Return whether selected Pods may be in a namespace with this name and these labels."""
-        wanted = self.namespaces
-        return wanted == namespace if isinstance(wanted, str) else wanted.matches(labels)
+        if isinstance(self.namespaces, str):
+            return self.namespaces == namespace
+        return self.namespaces.matches(labels)
 
-    def numbers(self, member: PolicyPod) -> tuple[int, ...]:
-        """Return () if the Pod `member` is not selected. Otherwise return its numbers for this selector's
-        named port, or (0,) if the selector has no named port.
+    def matching_port_numbers(self, pod: PolicyPod) -> tuple[int, ...]:
+        """Return () if the Pod `pod` is not selected. Otherwise return its numbers for this selector's
+        named port, or NO_NAMED_PORT if the selector has no named port.
 
-        The caller must have checked the Pod's namespace with `covers`.
+        The caller must have checked the Pod's namespace with `covers_namespace`.
         """
-        if not self.selector.matches(member.labels):
+        if not self.selector.matches(pod.labels):
             return ()
-        if self.block is not ANYWHERE and not self.block.has(member.address):
+        if self.block is not ANYWHERE and not self.block.has(pod.address):
             return ()
-        return tuple(member.numbers(self.port)) if self.port else (0,)
+        return tuple(pod.port_numbers(self.port)) if self.port else NO_NAMED_PORT
 
 
-def with_port(peer: PeerSelector | Block, name: PortName) -> PeerSelector:
+def selector_with_named_port(peer: PeerSelector | Block, name: PortName) -> PeerSelector:
     """Return a selector for those Pods that a rule's `peer` matches and that have a port with this name and
     protocol.
     """
@@ -220,7 +235,7 @@ class Rule(NamedTuple):
 
     peers: tuple[PeerSelector | Block, ...]
     ports: PortSet
-    names: frozenset[PortName] = frozenset()
+    port_names: frozenset[PortName] = frozenset()
     """Named ports, which are resolved in the destination Pod."""
 
 
@@ -257,33 +272,39 @@ class Policy:
         self,
         direction: Direction,
         pod: PolicyPod,
-        call: PolicyFlow,
+        flow: PolicyFlow,
         namespace_labels: Mapping[str, str] | None,
     ) -> bool:
         """Return whether the policy permits a flow to or from `pod`, a Pod that it selects.
 
         `namespace_labels` are the labels of the peer's namespace.
         """
-        called = pod if direction is Direction.INGRESS else call.peer
-        ports = called.ports if called else ()
-        # A named port of the peer is matched at the peer Pod's own address.
-        named_address = call.peer.address if call.peer and called is call.peer else call.address
+        # A named port is resolved in the destination Pod. If that is the peer, an ipBlock with a named port
+        # is matched against the peer Pod's own address.
+        destination = pod if direction is Direction.INGRESS else flow.peer
+        destination_ports = destination.ports if destination else ()
+        address_for_named_port = flow.peer.address if flow.peer and destination is flow.peer else flow.address
+
         for rule in finish(self.body.rules(direction)):
-            named = {
-                number for name, number in ports if name in rule.names and name.protocol == call.protocol
+            named_port_numbers = {
+                number
+                for name, number in destination_ports
+                if name in rule.port_names and name.protocol == flow.protocol
             }
-            by_name = call.peer_port in named
-            by_address = rule.ports.has(call.protocol, call.port)
-            by_class = rule.ports.has(call.protocol, call.peer_port) or by_name
+            has_named_port = flow.peer_port in named_port_numbers
+
+            # Through a Service, an ipBlock sees the Service's port, and a selector sees the backend's.
+            has_port_for_blocks = rule.ports.has(flow.protocol, flow.port)
+            has_port_for_selectors = rule.ports.has(flow.protocol, flow.peer_port) or has_named_port
             for peer in rule.peers:
                 if isinstance(peer, PeerSelector):
-                    is_allowed = by_class and _is_among(peer, call.peer, namespace_labels)
+                    if has_port_for_selectors and _selects_peer(peer, flow.peer, namespace_labels):
+                        return True
                 else:
-                    is_allowed = (by_address and peer.has(call.address)) or (
-                        by_name and peer.has(named_address)
-                    )
-                if is_allowed:
-                    return True
+                    is_allowed_by_number = has_port_for_blocks and peer.has(flow.address)
+                    is_allowed_by_name = has_named_port and peer.has(address_for_named_port)
+                    if is_allowed_by_number or is_allowed_by_name:
+                        return True
         return False
 
 
@@ -303,9 +324,11 @@ class PolicyFlow(NamedTuple):
     """
 
 
-def _is_among(
-    pods: PeerSelector, member: PolicyPod | None, namespace_labels: Mapping[str, str] | None
+def _selects_peer(
+    selector: PeerSelector, peer: PolicyPod | None, namespace_labels: Mapping[str, str] | None
 ) -> bool:
-    return (
-        member is not None and pods.covers(member.namespace, namespace_labels) and bool(pods.numbers(member))
-    )
+    """Return whether `selector` selects the Pod `peer`, whose namespace has these labels."""
+    if peer is None:
+        return False  # the address is not that of a known Pod
+    is_in_namespace = selector.covers_namespace(peer.namespace, namespace_labels)
+    return is_in_namespace and bool(selector.matching_port_numbers(peer))

@@ -12,14 +12,20 @@ rule exists, because clients in other Vpcs share the SNAT addresses in that Subn
 """
 
 
-def ingress_rule(cidr: IPv4Network, ports: Iterable[Mapping[str, object]] = ()) -> str:
+def format_ingress_rule(cidr: IPv4Network, ports: Iterable[Mapping[str, object]] = ()) -> str:
     """Return an element of `spec.ingress`, in YAML's flow style, that allows `cidr`, for example `{from:
     [{ipBlock: {cidr: 10.0.0.0/24}}], ports: [{port: 80}]}`.
 
     `ports` have the form that they have in a rule. Without them, the element allows all ports.
     """
-    listed = ", ".join(
-        "{" + ", ".join(f"{key}: {value}" for key, value in port.items() if value not in (None, "TCP")) + "}"
-        for port in ports
-    )
-    return f"{{from: [{{ipBlock: {{cidr: {cidr}}}}}]" + (f", ports: [{listed}]}}" if listed else "}")
+    fields = [f"from: [{{ipBlock: {{cidr: {cidr}}}}}]"]
+    port_texts = [_format_port(port) for port in ports]
+    if port_texts:
+        fields.append(f"ports: [{', '.join(port_texts)}]")
+    return "{" + ", ".join(fields) + "}"
+
+
+def _format_port(port: Mapping[str, object]) -> str:
+    """Return a rule's port in YAML's flow style, without the fields that have their default value."""
+    fields = [f"{key}: {value}" for key, value in port.items() if value not in (None, "TCP")]
+    return "{" + ", ".join(fields) + "}"

@@ -27,9 +27,9 @@ from juneau.model.ids import DEFAULT_VPC_ID
 from juneau.model.index import Index, Named, name_of
 from juneau.model.name_grants import PolicyNames
 from juneau.model.netpol.cluster_policy import POD_NAME_RULES, ClusterPolicy, NamespaceLabels
-from juneau.model.netpol.cluster_rule_table import Labels, PodRules, RuleTable, table_of
+from juneau.model.netpol.cluster_rule_table import Labels, PodRules, RuleTable, cached_rule_table
 from juneau.model.netpol.rule_set_compiler import RuleSets
-from juneau.model.netpol.semantics import dns_server
+from juneau.model.netpol.semantics import make_dns_server_pod
 from juneau.model.policy import is_api_server, subnet_of
 from juneau.node import change_impact
 from juneau.node.features.base import Feature, FeatureContext, Kind
@@ -102,7 +102,7 @@ class ClusterNetworkPolicies(Feature[_Key]):
 
     async def apply_all(self, view: ClusterView) -> list[_Key]:
         policies = view.all(ClusterPolicy).values()
-        self.table = table_of(*policies)
+        self.table = cached_rule_table(*policies)
         for each in policies:
             key = res.Key("ClusterNetworkPolicy", each.name)
             if each.shortfalls:
@@ -148,15 +148,15 @@ class ClusterNetworkPolicies(Feature[_Key]):
             case Peer() if item.subnet != DEFAULT_SUBNET:
                 subnet = cluster.subnet(item.subnet)
                 if subnet:
-                    rules = table.of_pod(self._labels(cluster, item.namespace), item.member)
+                    rules = table.rules_of_pod(self._labels(cluster, item.namespace), item.member)
                     yield from cluster_policy.of_address(
                         table, subnet.vni, item.member.address, rules, rank=1
                     )
             case Subnet() if item.vpc != DEFAULT_VPC and cluster.uses(item.vpc):
                 virtual = dict.fromkeys((item.gateway, *(at for _, at in item.services)), PodRules())
                 if item.dns:
-                    dns = dns_server(item.dns)
-                    virtual[item.dns] = table.of_pod(self._labels(cluster, dns.namespace), dns)
+                    dns = make_dns_server_pod(item.dns)
+                    virtual[item.dns] = table.rules_of_pod(self._labels(cluster, dns.namespace), dns)
                 for address, rules in virtual.items():
                     yield from cluster_policy.of_address(table, item.vni, address, rules)
             case NatSource():
@@ -182,9 +182,9 @@ class ClusterNetworkPolicies(Feature[_Key]):
         if subnet is None or subnet.name == DEFAULT_SUBNET:
             return PodRules()
         cluster.at(_PEER_AT, (subnet.name, nic.ip))  # records the dependency
-        pod = self._rule_sets.guarded(nic.ifindex)
-        rules = self.table.of_pod(self._labels(cluster, pod.namespace) if pod else None, pod)
-        if pod and pod.name and len(self.table.name_slots(rules, POD_NAME_RULES + 1)) > POD_NAME_RULES:
+        pod = self._rule_sets.local_pod(nic.ifindex)
+        rules = self.table.rules_of_pod(self._labels(cluster, pod.namespace) if pod else None, pod)
+        if pod and pod.name and len(self.table.domain_name_slots(rules, POD_NAME_RULES + 1)) > POD_NAME_RULES:
             text = f"only the first {POD_NAME_RULES} ClusterNetworkPolicy rules with domainNames match names"
             cluster.warn(res.Key("Pod", pod.name, pod.namespace), "PolicyQuotaExceeded", text)
         return rules
@@ -197,9 +197,9 @@ class ClusterNetworkPolicies(Feature[_Key]):
         machine = cluster.at(ClusterView.machine_by_address, backend.ip)
         if machine or backend.ip in cluster.view.node_addresses:
             node = cluster.find(NodeLabels, machine.name) if machine else None
-            return table.of_node(node.labels if node else None)
+            return table.rules_of_node(node.labels if node else None)
         if backend.pod:
-            return table.of_pod(self._labels(cluster, backend.pod[0]), None)
+            return table.rules_of_pod(self._labels(cluster, backend.pod[0]), None)
         return table.unknown if any(backend.ip in each for each in subnet.ranges) else PodRules()
 
     def _labels(self, cluster: Lookup, namespace: str) -> Labels:

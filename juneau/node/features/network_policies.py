@@ -21,7 +21,7 @@ from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyChanges, PolicyPart
 from juneau.model.netpol.peer_classes import peer_key_of, split_peer_key
 from juneau.model.netpol.rule_set_compiler import RuleSets
-from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, dns_server
+from juneau.model.netpol.semantics import Direction, Policy, PolicyPod, make_dns_server_pod
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes import explain_policy_verdict as words
@@ -168,7 +168,7 @@ class Policies(Feature[_Key]):
         nic = versions[-1]
         if not isinstance(nic, Nic):
             return list(changes.parts())
-        for part in self.rule_sets.needed_by(nic.ifindex):  # also those that did not fit before
+        for part in self.rule_sets.parts_needed_by(nic.ifindex):  # also those that did not fit before
             changes.add(part)
             yield
         return [*changes.parts(), _Attaching(nic.ifindex)]
@@ -186,7 +186,7 @@ class Policies(Feature[_Key]):
             yield
         _learn_default_deny(rule_sets, view)
         for ifindex in set(rule_sets.interfaces) - {nic.ifindex for nic in view.all(Nic).values()}:
-            rule_sets.set_guarded(ifindex, "", None)
+            rule_sets.set_local_pod(ifindex, "", None)
         for peer_key in list(rule_sets.vpc_at):
             if _member(view, *split_peer_key(peer_key)) is None:
                 rule_sets.set_peer(peer_key, "", None)
@@ -231,7 +231,7 @@ def _learn(rule_sets: RuleSets, view: ClusterView, item: Named) -> Steps[None]:
         case Nic() if _is_there(view, item):
             _update_local_pod(rule_sets, view, item)
         case Nic():
-            rule_sets.set_guarded(item.ifindex, "", None)
+            rule_sets.set_local_pod(item.ifindex, "", None)
         case Peer():
             subnet = view.subnet(item.subnet)
             if subnet:
@@ -261,8 +261,8 @@ def _update_local_pod(rule_sets: RuleSets, view: ClusterView, nic: Nic) -> None:
     """
     pod = _member(view, nic.tenant.subnet_id, nic.ip)
     if pod is None or pod.labels is None:
-        pod = rule_sets.guarded(nic.ifindex) or PolicyPod(_DEFAULT_DENY.namespace, nic.ip)
-    rule_sets.set_guarded(nic.ifindex, _vpc_of(view, nic.tenant.subnet_id), pod)
+        pod = rule_sets.local_pod(nic.ifindex) or PolicyPod(_DEFAULT_DENY.namespace, nic.ip)
+    rule_sets.set_local_pod(nic.ifindex, _vpc_of(view, nic.tenant.subnet_id), pod)
 
 
 def _vpc_of(view: ClusterView, subnet_id: int) -> str:
@@ -281,7 +281,7 @@ def _member(view: ClusterView, subnet_id: int, address: IPv4Address) -> PolicyPo
     if subnet is None or subnet.vpc == DEFAULT_VPC:
         return None
     if address == subnet.dns:
-        return dns_server(address)
+        return make_dns_server_pod(address)
     peer = view[_PEERS].get(subnet.name, {}).get(address)
     return peer.member if peer else None
 

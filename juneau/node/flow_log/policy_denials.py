@@ -98,7 +98,7 @@ class PolicyDenials:
         """Return the Pod with the labels that it had at the Unix time `when`, or None if it is unknown."""
         name = pod.identity.namespace, pod.identity.name
         peer: Peer | None = self._history.one_at(when, Peer, name) or self._node.view.all(Peer).get(name)
-        return peer.member if peer else self._node.feature(Policies).rule_sets.guarded(ifindex)
+        return peer.member if peer else self._node.feature(Policies).rule_sets.local_pod(ifindex)
 
     def _isolating(
         self, pod: PolicyPod | None, direction: Direction, changed: tuple[tuple[str, Policy | None], ...]
@@ -111,7 +111,7 @@ class PolicyDenials:
         rule_sets = self._node.feature(Policies).rule_sets
         if pod is None:
             return ""
-        policies = {each.name: each for each in rule_sets.isolating(pod, direction)} | dict(changed)
+        policies = {each.name: each for each in rule_sets.isolating_policies(pod, direction)} | dict(changed)
         names = sorted(
             name
             for name, each in policies.items()

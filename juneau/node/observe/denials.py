@@ -34,10 +34,10 @@ async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, A
     def is_current(denial: Denial) -> bool:
         if denial.cluster_rule:
             return denial.cluster_rule in cluster_rules
-        return denial.direction in rule_sets.guard(denial.ifindex)
+        return denial.direction in rule_sets.rule_set_ids(denial.ifindex)
 
     async for denial in paced(list(filter(is_current, found))[:most]):
-        pod = rule_sets.guarded(denial.ifindex)
+        pod = rule_sets.local_pod(denial.ifindex)
         nic = nics.get(denial.ifindex)
         subnet = view.subnet_by_vni.get(nic.tenant.subnet_id) if nic else None
         if pod is None or subnet is None:
@@ -46,7 +46,9 @@ async def rows(node: Node, most: int | None = None) -> AsyncIterator[dict[str, A
         # A Pod can have many denied flows, so look up its policies once for each direction.
         side = denial.ifindex, denial.direction
         if side not in isolating:
-            isolating[side] = [each.name for each in rule_sets.isolating(pod, denial.direction) if each.name]
+            isolating[side] = [
+                each.name for each in rule_sets.isolating_policies(pod, denial.direction) if each.name
+            ]
         if denial.cluster_rule:
             policies = [cluster_rules[denial.cluster_rule].title]
         else:

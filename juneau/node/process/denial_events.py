@@ -16,7 +16,7 @@ from juneau.base.time_slices import paced
 from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import protocol_name
-from juneau.model.netpol.denial_event_reasons import reason_of
+from juneau.model.netpol.denial_event_reasons import denial_reason
 from juneau.model.netpol.semantics import Direction
 from juneau.node.base.object_warnings import REPEAT_S
 from juneau.node.features.flow_log_modes import FlowLogModes
@@ -84,7 +84,7 @@ class DenialEvents:
     async def _report(self, side: _IsolatedSide, nic: Nic, denials: list[Denial], now: float) -> None:
         view = self._node.view
         rule_sets = self._node.feature(Policies).rule_sets
-        pod = rule_sets.guarded(side.ifindex)
+        pod = rule_sets.local_pod(side.ifindex)
         subnet = view.subnet_by_vni.get(nic.tenant.subnet_id)
         if pod is None or not pod.name or subnet is None:
             return  # there is no Pod that could get the Event
@@ -99,7 +99,7 @@ class DenialEvents:
         new = [flow for flow, _ in flows.most_common() if flow not in reported]
         if not new:
             return
-        policies = [each.name[:_NAME] for each in rule_sets.isolating(pod, side.direction)]
+        policies = [each.name[:_NAME] for each in rule_sets.isolating_policies(pod, side.direction)]
         if not policies and not side.by_cluster_policy:
             return  # the policies were removed after the denial
         self._by_namespace.charge(now, pod.namespace)
@@ -113,7 +113,7 @@ class DenialEvents:
         elif rule_sets.problem(side.ifindex, side.direction, remote=True):
             cause += ", or enforcement fails closed (see the Event PolicyQuotaExceeded)"
         message = f"{side.direction} {verb}: {_listed(new, '; ')}: {cause}"
-        self._sink(Key("Pod", pod.name, pod.namespace), reason_of(side.direction, audit=audit), message)
+        self._sink(Key("Pod", pod.name, pod.namespace), denial_reason(side.direction, audit=audit), message)
 
     def _last_event(self, side: _IsolatedSide) -> float:
         return max(self._reported.get(side, {}).values(), default=float("-inf"))

@@ -25,7 +25,7 @@ def of_table(table: RuleTable) -> Iterator[MapEntry]:
             key = layout.PREFIX_KEY.pack(
                 layout.PREFIX_BITS + length, kind, table.generation, first.to_bytes(4)
             )
-            yield MapEntry(abi.CLUSTER_PREFIX_MAP, key, _bits(prefixes.containing(first, length)))
+            yield MapEntry(abi.CLUSTER_PREFIX_MAP, key, _bits(prefixes.rules_containing(first, length)))
 
 
 def of_address(
@@ -40,7 +40,7 @@ def of_address(
     """
     others = {port: PodRules(as_peer=each) for port, each in (rules.by_port or {}).items()}
     if rules.is_uncertain:
-        others[UNCERTAIN, 0] = rules.possible
+        others[UNCERTAIN, 0] = rules.including_uncertain
     for (protocol, port), value in (*others.items(), ((0, 0), rules)):
         named = array("I", [port_number(*each) for each in value.by_port or ()]).tobytes()
         key = layout.POD_KEY.pack(table.generation, subnet_id, address.packed, port.to_bytes(2), protocol)
@@ -60,7 +60,7 @@ def of_current(table: RuleTable, *, audit: bool) -> MapEntry:
 
 
 def _pod(table: RuleTable, rules: PodRules) -> bytes:
-    names = array("H", table.name_slots(rules)).tobytes()
+    names = array("H", table.domain_name_slots(rules)).tobytes()
     return layout.POD.pack(
         _bits(rules.as_subject), _bits(rules.as_peer), names, rules.by_port is None, rules.is_uncertain
     )

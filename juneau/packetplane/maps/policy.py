@@ -13,7 +13,7 @@ from typing import Final
 from juneau.model.netpol.allow_rule_compiler import AddressGrants
 from juneau.model.netpol.compiled_policy_parts import Layer, PolicyPart
 from juneau.model.netpol.peer_classes import split_peer_key
-from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, cut
+from juneau.model.netpol.port_sets import ALL_PORTS, PortSet, split_into_prefixes
 from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import Direction
 from juneau.packetplane.bpf import abi, abi_policy
@@ -33,17 +33,17 @@ def entries_of(
     """
     match part.layer:
         case Layer.ADDRESSES:
-            return of_addresses(part.id[0], sets.addresses(part))
+            return of_addresses(part.id[0], sets.address_grants(part))
         case Layer.GRANTS:
-            ports = sets.granted(part)
+            ports = sets.granted_ports(part)
             if ports:
                 return of_ports(part.id[0], part.id[1], ports)
         case Layer.CLASS:
-            number = sets.class_at(part)
+            number = sets.class_id_of(part)
             if number:
                 return [of_class(part.id[0], number, vpc_id if part.remote else None)]
         case Layer.GUARD:
-            guard = sets.guard(part.id[0], part.vpc)
+            guard = sets.rule_set_ids(part.id[0], part.vpc)
             if guard:
                 ingress = guard.get(Direction.INGRESS, 0)
                 egress = guard.get(Direction.EGRESS, 0)
@@ -71,12 +71,12 @@ def of_class(place: int, number: int, seen_from: int | None = None) -> MapEntry:
 
 def of_addresses(rule_set: int, addresses: AddressGrants) -> Iterator[MapEntry]:
     for ports in addresses.port_sets:
-        yield from of_ports(rule_set, ports.number, ports)
+        yield from of_ports(rule_set, ports.id, ports)
     for prefix, ports in addresses.prefixes.items():
         first = (prefix >> 8).to_bytes(4, "big")
         length = prefix & 0xFF
         key = abi_policy.BlockKey(abi_policy.BLOCK_BITS + length, rule_set, first)
-        yield MapEntry(abi.POLICY_BLOCK_MAP, key.pack(), abi_policy.NUMBER.pack(ports.number))
+        yield MapEntry(abi.POLICY_BLOCK_MAP, key.pack(), abi_policy.NUMBER.pack(ports.id))
 
 
 def of_ports(rule_set: int, peer: int, ports: PortSet) -> Iterator[MapEntry]:
@@ -89,6 +89,6 @@ def of_ports(rule_set: int, peer: int, ports: PortSet) -> Iterator[MapEntry]:
         key = abi_policy.RuleKey(abi_policy.PEER_BITS, rule_set, peer, 0, 0)
         yield MapEntry(abi.POLICY_RULE_MAP, key.pack(), _ALLOWED)
     for proto, first, last in ports.ranges():
-        for start, length in cut(first, last, 16):
+        for start, length in split_into_prefixes(first, last, 16):
             key = abi_policy.RuleKey(abi_policy.PROTO_BITS + length, rule_set, peer, proto, start)
             yield MapEntry(abi.POLICY_RULE_MAP, key.pack(), _ALLOWED)

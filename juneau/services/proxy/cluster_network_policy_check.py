@@ -19,7 +19,7 @@ from juneau.model.netpol.cluster_policy import (
     PolicyAudit,
     Tier,
 )
-from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, table_of
+from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, cached_rule_table
 from juneau.model.netpol.semantics import Direction, PolicyPod
 from juneau.services.framework import VirtualService
 from juneau.services.proxy.errors import Failure, Reason
@@ -63,19 +63,23 @@ class AdminRules:
         policies = self._service.view.all(ClusterPolicy)
         if not policies:
             return None
-        table = table_of(*policies.values())
+        table = cached_rule_table(*policies.values())
         subject = self._subject(table)
-        slots = (slot for slot in table.name_slots(subject) if self._is_named(table.rules[slot].domain_names))
+        slots = (
+            slot
+            for slot in table.domain_name_slots(subject)
+            if self._is_named(table.rules[slot].domain_names)
+        )
         server = PodRules(as_peer=sum(1 << slot for slot in slots))
         if self._address in self._service.view.balancer_addresses:
             client = IPv4Address(self._client.address)
-            ingress = table.matching(table.unknown, subject, client, Protocol.TCP, port)
-            rule = table.deciding(ingress, Direction.INGRESS, Tier.ADMIN)
+            ingress = table.matching_rules(table.unknown, subject, client, Protocol.TCP, port)
+            rule = table.deciding_rule(ingress, Direction.INGRESS, Tier.ADMIN)
             if rule and rule.action is Action.DENY:
                 return rule
             server = table.unknown._replace(as_peer=table.unknown.as_peer | server.as_peer)
-        matching = table.matching(subject, server, self._address, Protocol.TCP, port)
-        return table.deciding(matching, Direction.EGRESS, Tier.ADMIN)
+        matching = table.matching_rules(subject, server, self._address, Protocol.TCP, port)
+        return table.deciding_rule(matching, Direction.EGRESS, Tier.ADMIN)
 
     def _subject(self, table: RuleTable) -> PodRules:
         view = self._service.view
@@ -84,7 +88,7 @@ class AdminRules:
         namespace = view.all(NamespaceLabels).get(pod.namespace) if pod else None
         if pod is None or namespace is None:
             return table.unknown
-        return table.of_pod(namespace.labels, PolicyPod(pod.namespace, pod.ip, pod.labels))
+        return table.rules_of_pod(namespace.labels, PolicyPod(pod.namespace, pod.ip, pod.labels))
 
     def _is_named(self, rule: NameRule | None) -> bool:
         """Return whether a domain pattern of the rule matches the server's name, and the DNS service has

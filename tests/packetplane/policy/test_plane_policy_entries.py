@@ -11,8 +11,15 @@ from hypothesis import strategies as st
 from juneau.base.interruptible_work import Budget, finish
 from juneau.model.ids import Protocol
 from juneau.model.netpol.allow_rule_compiler import compile_addresses
-from juneau.model.netpol.port_sets import ALL_PORTS, UnionCache, count_prefixes, cut, pack, port_set
-from juneau.model.netpol.semantics import block
+from juneau.model.netpol.port_sets import (
+    ALL_PORTS,
+    UnionCache,
+    count_prefixes,
+    make_port_set,
+    pack_port_range,
+    split_into_prefixes,
+)
+from juneau.model.netpol.semantics import make_block
 from juneau.packetplane.bpf import abi, abi_policy
 from juneau.packetplane.maps import policy
 
@@ -32,9 +39,9 @@ def compiled(granted):
 
     by_block = defaultdict(set)
     for (cidr, without), given_ports in granted:
-        made = ALL_PORTS if given_ports is None else finish(port_set([pack(*given_ports)]))
-        by_block[finish(block(ends(cidr), map(ends, without)))].add(made)
-    merged = {each: finish(UnionCache().of(sets)) for each, sets in by_block.items()}
+        made = ALL_PORTS if given_ports is None else finish(make_port_set([pack_port_range(*given_ports)]))
+        by_block[finish(make_block(ends(cidr), map(ends, without)))].add(made)
+    merged = {each: finish(UnionCache().union(sets)) for each, sets in by_block.items()}
     return finish(compile_addresses(merged, Budget(10**6, ""), Budget(10**6, "")))
 
 
@@ -83,7 +90,11 @@ def test_entries_allow_their_grants_and_a_missing_one_allows_no_more(granted, ca
 def test_a_range_needs_few_entries():
     def count(*ranges):
         return len(
-            list(policy.of_ports(5, 6, finish(port_set(pack(Protocol.TCP, *each) for each in ranges))))
+            list(
+                policy.of_ports(
+                    5, 6, finish(make_port_set(pack_port_range(Protocol.TCP, *each) for each in ranges))
+                )
+            )
         )
 
     assert count((0, 65_535)) == count((80, 80), (81, 81), (82, 83)) == 1
@@ -94,4 +105,4 @@ def test_a_range_needs_few_entries():
     st.lists(st.sampled_from([0, 2**32 - 1]) | st.integers(0, 2**32 - 1), min_size=2, max_size=2).map(sorted)
 )
 def test_prefixes_are_counted_without_making_them(ends):
-    assert count_prefixes(*ends) == len(list(cut(*ends, 32)))
+    assert count_prefixes(*ends) == len(list(split_into_prefixes(*ends, 32)))

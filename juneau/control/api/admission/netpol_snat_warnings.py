@@ -31,7 +31,7 @@ from juneau.control.api.resources import Namespace, NetworkInterface, NetworkPol
 from juneau.control.api.resources.network_policy import IngressRule, PolicySelector
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
-from juneau.model.netpol.suggested_rule import ingress_rule
+from juneau.model.netpol.suggested_rule import format_ingress_rule
 
 _MAX_EXAMINED_PODS: Final = 64
 """The most Pods that are matched against a policy's podSelector to find the Vpcs in which the policy applies.
@@ -69,7 +69,7 @@ def _unmatched_rule_warning(index: int, rule: IngressRule, subnet: Subnet) -> Re
     )
     is_long = len(rule.ports) > _MAX_LISTED_PORTS
     ports = () if is_long else (port.model_dump(by_alias=True) for port in rule.ports)
-    hint = f"to allow them all, add the rule {ingress_rule(subnet.spec.cidr, ports)}"
+    hint = f"to allow them all, add the rule {format_ingress_rule(subnet.spec.cidr, ports)}"
     if is_long:
         hint += ", with the same ports"
     return Refusal(cause, hint)

@@ -28,11 +28,11 @@ from juneau.model.netpol.cluster_policy import (
     PodSelection,
     Prefix,
     Tier,
-    deny_all,
+    make_deny_all_rule,
     port_number,
     unknown_port,
 )
-from juneau.model.netpol.port_sets import cut
+from juneau.model.netpol.port_sets import split_into_prefixes
 from juneau.model.netpol.semantics import EVERYTHING, Direction, Selector
 
 _ALL_SCTP: Final = (port_number(SCTP, 0), 16)
@@ -85,7 +85,7 @@ class _RuleReader:
                     effect = "matches nothing" if given.action == Action.ACCEPT else "denies everything"
                     self.shortfalls.append(f"in a Subnet, {place} {effect}: {error} is not supported")
                     if given.action != Action.ACCEPT:
-                        yield deny_all(title, direction)
+                        yield make_deny_all_rule(title, direction)
                 if any(each.sctp for each in given.protocols or ()):
                     if given.action == Action.PASS:
                         effect = "may match any"
@@ -113,7 +113,9 @@ class _RuleReader:
             match peer:
                 case ClusterEgressPeer(networks=tuple(cidrs)):
                     ranges = filter(None, map(range_of, cidrs))  # a Vpc has no IPv6
-                    rule = rule._replace(networks=(*rule.networks, *(next(cut(*r, 32)) for r in ranges)))
+                    rule = rule._replace(
+                        networks=(*rule.networks, *(next(split_into_prefixes(*r, 32)) for r in ranges))
+                    )
                 case ClusterEgressPeer(nodes=PolicySelector() as nodes):
                     rule = rule._replace(nodes=(*rule.nodes, _convert_selector(nodes)))
                 case ClusterEgressPeer(domain_names=tuple(listed)):
@@ -190,4 +192,4 @@ def _port_prefixes(protocol: Protocol, given: ClusterTransport) -> Iterator[Pref
         first = last = port.number or 0
     if not 0 < first <= last < 1 << 16:
         raise _Unsupported("a destinationPort")
-    return cut(port_number(protocol, first), port_number(protocol, last), 32)
+    return split_into_prefixes(port_number(protocol, first), port_number(protocol, last), 32)

@@ -23,7 +23,7 @@ from juneau.control.api.resources.network_policy import (
     PolicySelector,
 )
 from juneau.model.ids import Protocol
-from juneau.model.netpol.port_sets import ALL_PORTS, pack, port_set
+from juneau.model.netpol.port_sets import ALL_PORTS, make_port_set, pack_port_range
 from juneau.model.netpol.semantics import (
     ANYWHERE,
     EVERYTHING,
@@ -36,7 +36,7 @@ from juneau.model.netpol.semantics import (
     Requirement,
     Rule,
     Selector,
-    block,
+    make_block,
 )
 from juneau.model.policy import is_carried
 
@@ -128,7 +128,7 @@ class _LazyPolicyBody:
             made = []
             for given in given_rules:
                 rule = yield from _convert_rule(given, self._given.namespace)
-                if rule.peers and (rule.ports.entries or rule.names):
+                if rule.peers and (rule.ports.entries or rule.port_names):
                     made.append(rule)
                 yield
             self._read[direction] = made
@@ -157,9 +157,13 @@ def _convert_rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule
             if isinstance(port, str):
                 names.add(PortName(protocol, port))
             else:
-                ranges.append(pack(protocol) if port is None else pack(protocol, port, each.end_port or port))
+                ranges.append(
+                    pack_port_range(protocol)
+                    if port is None
+                    else pack_port_range(protocol, port, each.end_port or port)
+                )
         yield
-    return Rule(tuple(peers), (yield from port_set(ranges)), frozenset(names))
+    return Rule(tuple(peers), (yield from make_port_set(ranges)), frozenset(names))
 
 
 def _convert_peer_selectors(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
@@ -181,7 +185,7 @@ def _convert_ip_block(given: IpBlock) -> Steps[Block | None]:
             return None
         ranges.append(found)
         yield
-    return (yield from block(ranges[0], ranges[1:]))
+    return (yield from make_block(ranges[0], ranges[1:]))
 
 
 def range_of(cidr: str) -> tuple[int, int] | None:

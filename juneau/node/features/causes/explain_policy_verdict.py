@@ -10,11 +10,11 @@ from juneau.control.api.resources import Key
 from juneau.model.caller_addresses import is_of_pod
 from juneau.model.ids import Protocol
 from juneau.model.netpol.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
-from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, table_of
+from juneau.model.netpol.cluster_rule_table import PodRules, RuleTable, cached_rule_table
 from juneau.model.netpol.peer_classes import peer_key_of
 from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import Direction, Policy, PolicyFlow, PolicyPod
-from juneau.model.netpol.suggested_rule import ALSO_ADMITS, ingress_rule
+from juneau.model.netpol.suggested_rule import ALSO_ADMITS, format_ingress_rule
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.destination_pods import receivers_of
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
@@ -50,11 +50,11 @@ def path(rule_sets: RuleSets, packet: TracedPacket, *, audit: bool) -> Iterator[
         if rule and is_allowed:
             yield Step(stage, f"{start}: accepted by {rule.title}")
         elif is_allowed:
-            allowing = rule_sets.allowing(pod, direction, call)
+            allowing = rule_sets.allowing_policies(pod, direction, call)
             if allowing:
                 yield Step(stage, f"{start}: allowed by {listed(allowing)}")
         elif audit and pod.name:
-            denying = rule.title if rule else listed(rule_sets.isolating(pod, direction))
+            denying = rule.title if rule else listed(rule_sets.isolating_policies(pod, direction))
             yield Step(stage, f"{start}: {denying} would deny it, but this node only audits")
 
 
@@ -78,7 +78,7 @@ def _denied_by_rule(rule_sets: RuleSets, packet: TracedPacket, denied: _Verdict,
     elif (
         packet.route
         and packet.route.via == "natGateway"
-        and table.name_slots(_rules(rule_sets, table, denied.pod))
+        and table.domain_name_slots(_rules(rule_sets, table, denied.pod))
     ):
         advice += "; domainNames match an address only after the Vpc's DNS has answered with it"
     reason = Reason.ISOLATED if denied.direction is Direction.INGRESS else Reason.OTHER
@@ -90,11 +90,11 @@ def _isolated(rule_sets: RuleSets, packet: TracedPacket, denied: _Verdict) -> Ca
     if not pod.name:
         text = f"this node lacks the labels of the Pod at {pod.address}, so it denies all its traffic"
         return Cause(text, "juneau get networkinterfaces -A: the Pod needs one")
-    isolating = rule_sets.isolating(pod, direction)
-    if problem and (call.peer is None or rule_sets.allowing(pod, direction, call)):
+    isolating = rule_sets.isolating_policies(pod, direction)
+    if problem and (call.peer is None or rule_sets.allowing_policies(pod, direction, call)):
         text = f"{_key(pod)} is isolated for {direction}, and enforcement fails closed: {problem}"
         return Cause(text, "use fewer ports, exceptions or selectors")
-    if not isolating or rule_sets.allowing(pod, direction, call):
+    if not isolating or rule_sets.allowing_policies(pod, direction, call):
         return WRONG_MAPS
     text = f"{_key(pod)} is isolated for {direction} by {listed(isolating)}, and no rule allows this packet"
     reason = Reason.ISOLATED if direction is Direction.INGRESS else Reason.OTHER
@@ -112,13 +112,17 @@ def _how_to_allow(
         return f"wait until juneau's controller has copied the labels of {_key(call.peer)}"
     caller_range = packet.view.vpcs[packet.pod.vpc].caller_range
     if direction is Direction.INGRESS and caller_range and call.address in caller_range:
-        rule = ingress_rule(caller_range, [{"port": call.port, "protocol": Protocol(call.protocol).name}])
+        rule = format_ingress_rule(
+            caller_range, [{"port": call.port, "protocol": Protocol(call.protocol).name}]
+        )
         return f"add the ingress rule {rule}: that is the caller range of Vpc {packet.pod.vpc}"
     target = receivers_of(packet).service or packet.routed_pod
     is_snat = direction is Direction.INGRESS and call.address == _snat_address(packet)
     subnet = packet.view.subnet_at(target.vpc, call.address) if is_snat and target else None
     if subnet:
-        rule = ingress_rule(subnet.cidr, [{"port": call.port, "protocol": Protocol(call.protocol).name}])
+        rule = format_ingress_rule(
+            subnet.cidr, [{"port": call.port, "protocol": Protocol(call.protocol).name}]
+        )
         why = "the client is SNATed into natSourceSubnet, and matches no selector"
         return f"add the ingress rule {rule} ({ALSO_ADMITS}): {why}"
     peer = f"{'to' if direction is Direction.EGRESS else 'from'} {call.address}"
@@ -132,9 +136,9 @@ def _verdicts(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
     policies.
     """
     for verdict in packet.predicted.verdicts:
-        pod = rule_sets.guarded(verdict.ifindex)
+        pod = rule_sets.local_pod(verdict.ifindex)
         if pod:
-            peer = rule_sets.example(verdict.ifindex, verdict.peer_class)
+            peer = rule_sets.example_pod(verdict.ifindex, verdict.peer_class)
             call = PolicyFlow(verdict.peer, peer, verdict.proto, verdict.port, verdict.class_port)
             problem = rule_sets.problem(verdict.ifindex, verdict.direction, remote=True)
             rule = _table(packet).by_id.get(verdict.cluster_rule)
@@ -161,23 +165,25 @@ def _elsewhere(rule_sets: RuleSets, packet: TracedPacket) -> Iterator[_Verdict]:
 
 def _ingress(rule_sets: RuleSets, table: RuleTable, pod: PolicyPod, call: PolicyFlow) -> Iterator[_Verdict]:
     ends = _rules(rule_sets, table, pod), _rules(rule_sets, table, call.peer)
-    matching = table.matching(*ends, call.address, call.protocol, call.port)
-    rule = table.deciding(matching, Direction.INGRESS, Tier.ADMIN)
-    if rule is None and rule_sets.isolating(pod, Direction.INGRESS):
-        yield _Verdict(Direction.INGRESS, pod, call, bool(rule_sets.allowing(pod, Direction.INGRESS, call)))
+    matching = table.matching_rules(*ends, call.address, call.protocol, call.port)
+    rule = table.deciding_rule(matching, Direction.INGRESS, Tier.ADMIN)
+    if rule is None and rule_sets.isolating_policies(pod, Direction.INGRESS):
+        yield _Verdict(
+            Direction.INGRESS, pod, call, bool(rule_sets.allowing_policies(pod, Direction.INGRESS, call))
+        )
         return
     if rule is None:
-        rule = table.deciding(matching, Direction.INGRESS, Tier.BASELINE)
+        rule = table.deciding_rule(matching, Direction.INGRESS, Tier.BASELINE)
     if rule:
         yield _Verdict(Direction.INGRESS, pod, call, rule.action is Action.ACCEPT, rule=rule)
 
 
 def _table(packet: TracedPacket) -> RuleTable:
-    return table_of(*packet.view.all(ClusterPolicy).values())
+    return cached_rule_table(*packet.view.all(ClusterPolicy).values())
 
 
 def _rules(rule_sets: RuleSets, table: RuleTable, pod: PolicyPod | None) -> PodRules:
-    return table.of_pod(rule_sets.labels_of(pod.namespace), pod) if pod else PodRules()
+    return table.rules_of_pod(rule_sets.labels_of(pod.namespace), pod) if pod else PodRules()
 
 
 def _snat_address(packet: TracedPacket) -> IPv4Address | None:
