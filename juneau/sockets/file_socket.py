@@ -279,21 +279,23 @@ class FileSocket(Receiving, WithoutKernel, Socket):
         return self.when_ready(WRITABLE, lambda file: file.send(data, flags, to), deadline)
 
     def send(self, data: Any, flags: int = 0, /) -> int:
-        return self._send_once(readable(data), flags, None)
+        with readable(data) as view:
+            return self._send_once(view, flags, None)
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
-        view = readable(data)
-        deadline = FileSocket.deadline(self)  # the timeout is for all of it
-        sent = self._send_once(view, flags, None, deadline)
-        while sent < len(view):
-            sent += self._send_once(view[sent:], flags, None, deadline)
+        with readable(data) as view:
+            deadline = FileSocket.deadline(self)  # the timeout is for all of it
+            sent = self._send_once(view, flags, None, deadline)
+            while sent < len(view):
+                with view[sent:] as rest:
+                    sent += self._send_once(rest, flags, None, deadline)
 
     def sendto(self, *args: Any) -> int:
         if len(args) not in (2, 3):
             raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
-        data = readable(args[0])
-        flags = c_int(args[1]) if len(args) == 3 else 0
-        return self._send_once(data, flags, self.__parse(args[-1], "sendto"))
+        with readable(args[0]) as view:
+            flags = c_int(args[1]) if len(args) == 3 else 0
+            return self._send_once(view, flags, self.__parse(args[-1], "sendto"))
 
     def sendmsg(
         self, buffers: Iterable[Any], ancdata: Iterable[Any] = (), flags: int = 0, address: Any = None, /

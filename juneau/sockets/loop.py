@@ -133,10 +133,11 @@ class SocketCalls(_Loop):
     sock_sendto = _socket_call("sendto", is_write=True)
 
     async def sock_sendall(self, sock: socket.socket, *args: Any, **kwargs: Any) -> None:
-        view = readable(*args, **kwargs)
-        sent = await self._sock_call(sock, "send", view, is_write=True)
-        while sent < len(view):
-            sent += await self._sock_call(sock, "send", view[sent:], is_write=True)
+        with readable(*args, **kwargs) as view:
+            sent = await self._sock_call(sock, "send", view, is_write=True)
+            while sent < len(view):
+                with view[sent:] as rest:
+                    sent += await self._sock_call(sock, "send", rest, is_write=True)
 
 
 class ScopedLoop(SocketCalls):

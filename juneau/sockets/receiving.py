@@ -6,6 +6,7 @@ All are built on one emulated system call, which works like `recvmsg`.
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import socket
 from collections.abc import Iterable, Sequence
@@ -74,11 +75,11 @@ class Receiving:
         return self._receive_once(size, flags)
 
     def __receive_into(self, buffer: Any, size: int, flags: int, caller: str) -> Received:
-        view = writable(buffer)
-        if size > len(view):
-            raise ValueError(f"buffer too small for requested bytes in {caller}")
-        got = self.__receive(size or len(view), flags, caller)
-        view[: len(got.data)] = got.data
+        with writable(buffer) as view:
+            if size > len(view):
+                raise ValueError(f"buffer too small for requested bytes in {caller}")
+            got = self.__receive(size or len(view), flags, caller)
+            view[: len(got.data)] = got.data
         return got
 
     def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
@@ -107,19 +108,24 @@ class Receiving:
     def recvmsg_into(
         self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0, /
     ) -> tuple[int, list[Any], int, Any]:
-        views = [writable(buffer) for buffer in buffers]
-        _check_ancillary_size(ancbufsize)
-        got = self.__receive(sum(map(len, views)), flags, "recvmsg_into")
-        rest = got.data
-        for view in views:
-            part = rest[: len(view)]
-            view[: len(part)] = part
-            rest = rest[len(view) :]
+        with contextlib.ExitStack() as release:
+            views = [release.enter_context(writable(buffer)) for buffer in buffers]
+            _check_ancillary_size(ancbufsize)
+            got = self.__receive(sum(map(len, views)), flags, "recvmsg_into")
+            rest = got.data
+            for view in views:
+                part = rest[: len(view)]
+                view[: len(part)] = part
+                rest = rest[len(view) :]
         return got.size, list(got.ancillary) if ancbufsize else [], got.flags, got.sender
 
 
 def readable(data: Any) -> memoryview:
-    """Return a byte view of `data`. Raise TypeError, as CPython does, if it is not bytes-like."""
+    """Return a byte view of `data`. Raise TypeError, as CPython does, if it is not bytes-like.
+
+    Use the view, and each slice of it that you pass on, in a `with` block. Otherwise the traceback of an
+    error keeps the view, and the program cannot resize its bytearray while it handles that error.
+    """
     try:
         view = memoryview(data)
     except TypeError:
@@ -128,7 +134,10 @@ def readable(data: Any) -> memoryview:
 
 
 def writable(buffer: Any) -> memoryview:
-    """Return a byte view of `buffer`. Raise TypeError, as CPython does, unless it is a writable buffer."""
+    """Return a byte view of `buffer`. Raise TypeError, as CPython does, unless it is a writable buffer.
+
+    Use the view in a `with` block, for the reason that `readable` gives.
+    """
     if memoryview(buffer).readonly:
         raise TypeError(f"argument must be read-write bytes-like object, not {type(buffer).__name__}")
     return readable(buffer) or memoryview(bytearray())

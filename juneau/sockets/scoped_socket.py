@@ -631,10 +631,11 @@ class ScopedSocket(patches.Socket):
         if self.is_in_kernel:
             super().sendall(data, flags)
             return
-        view = readable(data)
-        sent = self._send(view, flags, None)
-        while sent < len(view):
-            sent += self._send(view[sent:], flags, None)
+        with readable(data) as view:
+            sent = self._send_view(view, flags, None)
+            while sent < len(view):
+                with view[sent:] as rest:
+                    sent += self._send_view(rest, flags, None)
 
     def sendto(self, data: ReadableBuffer, *args: Any) -> int:
         if self._is_for_stack(args[-1]):
@@ -652,8 +653,11 @@ class ScopedSocket(patches.Socket):
             return True
         return isinstance(address, tuple) and self.route_to(address[0]) is not None
 
-    def _send(self, given: ReadableBuffer, flags: int, address: Address | None) -> int:
-        data = readable(given)
+    def _send(self, data: ReadableBuffer, flags: int, address: Address | None) -> int:
+        with readable(data) as view:
+            return self._send_view(view, flags, address)
+
+    def _send_view(self, data: memoryview, flags: int, address: Address | None) -> int:
         scope = self.scope
         if scope is None:
             raise os_error(errno.EBADF)

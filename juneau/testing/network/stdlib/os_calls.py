@@ -102,14 +102,15 @@ def _eventfd_read(simulation: Simulation, fd: int) -> int:
 
 
 def _write(simulation: Simulation, number: int, data: Any, /) -> int:
-    view = readable(data)
-    if number in simulation.descriptors:
-        file = _socket_file(simulation, number)
-        return file.call(lambda: file.send(view, 0))
-    sent = 0
-    while len(view) > sent and _wait_for_pipe(simulation, number, WRITABLE):
-        sent += _real["write"](number, view[sent : sent + select.PIPE_BUF])  # PIPE_BUF bytes never block
-    return sent or int(_real["write"](number, view))
+    with readable(data) as view:
+        if number in simulation.descriptors:
+            file = _socket_file(simulation, number)
+            return file.call(lambda: file.send(view, 0))
+        sent = 0
+        while len(view) > sent and _wait_for_pipe(simulation, number, WRITABLE):
+            with view[sent : sent + select.PIPE_BUF] as piece:  # PIPE_BUF bytes never block
+                sent += _real["write"](number, piece)
+        return sent or int(_real["write"](number, view))
 
 
 def _sendfile(simulation: Simulation, out_fd: int, in_fd: int, offset: int | None, count: int) -> int:

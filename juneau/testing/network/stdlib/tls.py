@@ -66,15 +66,15 @@ class TlsOnSocket:
         return self._perform("read", self._tls.read, *args)
 
     def write(self, data: Any) -> int:
-        view = readable(data)
-        deadline = self._socket().deadline()
-        self._flush("write", deadline)
-        while self._written < len(view):
-            piece = view[self._written : self._written + RECORD]
-            self._written += self._perform("write", self._tls.write, piece, flush=False)
+        with readable(data) as view:
+            deadline = self._socket().deadline()
             self._flush("write", deadline)
-        self._written = 0
-        return len(view)
+            while self._written < len(view):
+                with view[self._written : self._written + RECORD] as piece:
+                    self._written += self._perform("write", self._tls.write, piece, flush=False)
+                self._flush("write", deadline)
+            self._written = 0
+            return len(view)
 
     def shutdown(self) -> SimSocket:
         self._perform("shutdown", self._tls.shutdown)
