@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import KIB, Limits
-from juneau.netstack.types import LOOPBACK_IPV6, Link, Misuse, format_ip, is_ipv6, is_loopback
+from juneau.netstack.types import Link, Misuse, format_ip
 from juneau.services import FunctionService, VirtualService, members
 from juneau.services.framework import STATE_VARIABLE
 from juneau.services.hosting.apps import interface_of, may_return, required_arguments, serve_app
@@ -27,6 +27,7 @@ from juneau.services.hosting.process import prepare
 from juneau.services.load import LoadError, is_program, resolve, service_of
 from juneau.testing.conversation import Conversation
 from juneau.testing.fuzz.report import Report
+from juneau.testing.fuzz.shared_loopback import SharedLoopback
 from juneau.testing.fuzz.vpcs import Vpcs
 from juneau.testing.network import Host, Network
 from juneau.testing.network.hosts.address_selection import LOOPBACK_IP
@@ -240,6 +241,7 @@ class Testbed:
         net.wire.impairment = LINK
         net.entropy = _EntropyPerHost(seed)
         net.loop.set_exception_handler(None)
+        self._loopback = SharedLoopback(net)
         try:
             self._add_server(renames_vpc, first_vpc)
         except BaseException:
@@ -272,7 +274,7 @@ class Testbed:
             self.address = self.vpcs.address_in(self.vpcs.first.name)
         else:
             self.address = "127.0.0.1"
-            self.host = self._on_loopback("server", self.address, f"10.0.0.{len(net.hosts) + 1}")
+            self.host = self._loopback.add_host("server", self.address, f"10.0.0.{len(net.hosts) + 1}")
             self.aio = self.host.aio
         self.aio.snd_limit = SOCKET_BUFFER
         if isinstance(target.server, RealAddress):
@@ -280,21 +282,6 @@ class Testbed:
                 self.address = net.real_server("upstream", target.server, "10.0.1.1", pace_s=0).ip
             except Misuse as error:
                 raise FuzzError(str(error)) from None
-
-    def _on_loopback(self, name: str, *addresses: str) -> Host:
-        """Add a host that shares 127.0.0.0/8 with the others, because many servers listen only there."""
-        host = self.net.host(name, *addresses)
-        boot: Any = host.boot
-        usual_source = boot.source
-
-        def source(destination: int) -> Any:
-            if is_ipv6(destination):
-                return usual_source(destination)
-            return host.ips[0] if is_loopback(destination) else host.ips[-1]
-
-        boot.owns = lambda ip: ip in host.ips or ip == LOOPBACK_IPV6
-        boot.source = source
-        return host
 
     def add_client(self, vpc: str = "") -> Host:
         """Add a client's host with a new address, because a server may ban one that has sent bad input.
@@ -305,7 +292,7 @@ class Testbed:
         name = f"client-{self._clients}"
         if self.vpcs is not None:
             return self.vpcs.net.pod(vpc or self.vpcs.first.name, name=name)
-        return self._on_loopback(name, format_ip(LOOPBACK_IP + self._clients))
+        return self._loopback.add_host(name, format_ip(LOOPBACK_IP + self._clients))
 
     def address_for(self, client: Host) -> str:
         """Return the address at which the host `client` reaches the server."""

@@ -193,6 +193,19 @@ def test_rules_may_call_each_other():
         assert machine.do(lambda: [machine.ask(b"c\n"), machine.ask_blocking(b"d\n")]) == [None, None]
 
 
+def test_a_rule_may_call_teardown_to_close_its_clients():
+    async def from_async():
+        await machine.teardown()
+
+    with example_of(Shout) as machine:
+        for close in from_async, machine.teardown:
+            machine.ask(b"a\n")
+            machine.do(close)
+            assert machine.streams[1].is_closing()
+            machine.streams = None
+        machine.ask(b"a\n")
+
+
 def test_a_task_group_may_span_rules_and_a_later_rule_may_await_a_failed_task():
     async def fails():
         raise KeyError

@@ -54,7 +54,7 @@ class Example:
         self._may_raise = may_raise
         self._timeout_s = timeout_s
         self._has_started = False
-        self._is_in_step = False
+        self.is_in_step = False
         self._uncaught: list[BaseException] = []
         """The exceptions of the server and of background tasks that have failed the example."""
         self.clients: list[Host] = []
@@ -117,7 +117,7 @@ class Example:
         With `has_faults`, the planned faults apply to it. `waits_s` is added to its time limit.
         """
         __tracebackhide__ = True
-        if self._is_in_step:  # one rule calls another
+        if self.is_in_step:  # one rule calls another
             return step() if self.net.loop.is_running() else self._awaited(step())
 
         self.net.threads.stalls.clear()
@@ -145,7 +145,7 @@ class Example:
         # The step's error is kept, and not handled while the network runs on. It would become the context of
         # the server's exception, and Hypothesis would report that again for each symptom that a client has.
         failure: Exception | None = None
-        self._is_in_step = True
+        self.is_in_step = True
         try:
             with self._patched(), self.net.entered(self.clients[0]), _as_current_loop(self.net.loop):
                 try:
@@ -173,7 +173,7 @@ class Example:
                 cause.add_note(f"{self._name}.{name} has failed too, with {summary}")
                 raise
         finally:
-            self._is_in_step = False
+            self.is_in_step = False
         if failure is not None:
             raise failure
         return result

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.netstack.tcp import output, transitions
+from juneau.netstack.tcp import TcpConnection, output, transitions
 from juneau.netstack.types import SECOND, CloseReason, format_ip
 from juneau.testing.fuzz.run import FLIGHT_S
 from juneau.testing.fuzz.target import Testbed
@@ -113,12 +113,22 @@ class Faults:
         for host in self._clients:
             if not host.up:
                 continue
-            for connection in tuple(host.aio.stack.tcp.connections()):
-                is_to_server = format_ip(connection.remote.ip) == self._bed.address_for(host)
-                if is_to_server or connection.remote.ip in self._bed.host.ips:
-                    output.send_reset(connection, now)
-                    transitions.finish(connection, CloseReason.RESET)
+            for connection in self._connections_to_server(host):
+                output.send_reset(connection, now)
+                transitions.finish(connection, CloseReason.RESET)
             host.boot.settle_kernel()
+
+    def _connections_to_server(self, host: Host) -> list[TcpConnection]:
+        connections = list(host.aio.stack.tcp.connections())
+        own_ends = {each.local for each in connections}
+        found = []
+        for connection in connections:
+            if connection.remote in own_ends:
+                continue  # it is within the client's host, which shares 127.0.0.1 with the server
+            is_to_service = format_ip(connection.remote.ip) == self._bed.address_for(host)
+            if is_to_service or connection.remote.ip in self._bed.host.ips:
+                found.append(connection)
+        return found
 
     async def wait_for_delivery(self) -> None:
         """Wait until all that was sent has arrived. Otherwise the next rule's request could overtake it on

@@ -117,7 +117,7 @@ class _StartsServer(stateful.StateMachineMeta):
             example.close(has_failed=True)
             raise
         # An override of `teardown` may be async, and need not call `super().teardown()`.
-        machine.teardown = machine._end_example
+        machine.teardown = machine._on_teardown
         return machine
 
 
@@ -293,6 +293,14 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         default = _UDP_FAULTS if example.bed.udp else _TCP_FAULTS
         _add_fault_rules(kind, frozenset(default if given is None else given))
         return example
+
+    def _on_teardown(self) -> Any:
+        """Stand in for `teardown`. Hypothesis calls it to end the example, but a rule may call it too."""
+        __tracebackhide__ = True
+        if self._example.is_in_step:  # the rule only wants to close its clients
+            return self._example.run_step("teardown", functools.partial(type(self).teardown, self))
+        self._end_example()
+        return None
 
     def _end_example(self) -> None:
         __tracebackhide__ = True

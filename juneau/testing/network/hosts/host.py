@@ -268,14 +268,21 @@ class Boot(Machine):
             return
         network = self.host.network
         for packet in packets:
-            if self.owns(destination(packet.header)):
+            receiver = self.loopback_receiver(packet)
+            if receiver is not None:
                 raw = packet.to_bytes()
                 arrives = network.clock.now + LOOPBACK_DELAY
                 network.capture_packet(f"{self.host.name} lo", "out", raw)
-                self._looped.append((arrives, raw))
-                network.clock.call_at(arrives, self._loop_back)
+                receiver._looped.append((arrives, raw))
+                network.clock.call_at(arrives, receiver._loop_back)
             else:
                 network.wire.send_tx(self.host.name, packet)
+
+    def loopback_receiver(self, packet: TxPacket) -> Boot | None:
+        """Return this `Boot` if `packet` is for this host, and None if it goes out on the wire. The fuzzer
+        replaces this method, because its hosts share 127.0.0.1.
+        """
+        return self if self.owns(destination(packet.header)) else None
 
     def _loop_back(self) -> None:
         if self._looped and self._looped[0][0] <= self.aio.clock():
