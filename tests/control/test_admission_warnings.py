@@ -169,3 +169,21 @@ def test_a_missing_subnet_is_known_to_leave_only_ordinary_services_behind(older,
     found = []
     Admission(INSTALLATION)(objects, new, objects.at(new.key), found)
     assert any("Services stay where they are" in each.cause for each in found) == is_left
+
+
+def of_release(document, release):
+    [written] = parse(document)
+    helm = {"meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": "juneau-tenants"}
+    return written.with_metadata(annotations=helm)
+
+
+@pytest.mark.parametrize(
+    "document", [namespace("ada", "ada"), namespace("ada", "ada-routed"), subnet("ada", "ada")]
+)
+@pytest.mark.parametrize(("release", "is_warned"), [("ada", False), ("ad", True), ("bob", True)])
+def test_no_warning_about_a_missing_object_that_is_named_after_the_same_helm_release(
+    document, release, is_warned
+):
+    found = []
+    Admission(INSTALLATION)(existing(), of_release(document, release), None, found)
+    assert ["there is no" in str(each) for each in found] == [True] * is_warned

@@ -117,6 +117,8 @@ class Admission:
             warnings += truncate_refusals(
                 admission_warnings.find_warnings(objects, new, made, old, self._installation)
             )
+            if old is None:
+                warnings[:] = [each for each in warnings if not _awaits_own_release(objects, made, each)]
         return made
 
     @property
@@ -144,6 +146,19 @@ class Admission:
         if type(new) not in PROTECTED or FINALIZER in new.metadata.finalizers or (old and old.is_deleted):
             return new
         return new.with_metadata(finalizers=(*new.metadata.finalizers, FINALIZER))
+
+
+def _awaits_own_release(objects: Objects, new: Resource, warning: Refusal) -> bool:
+    """Return whether a warning is about a missing object that the Helm release of `new` is about to create.
+
+    Helm creates a Namespace before its Subnet, and a Subnet before its Vpc. We cannot see the rest of a
+    release, so we go by the name: the tenant's chart, like most, names its objects after the release.
+    """
+    release = helm_release(new)
+    if not release:
+        return False
+    missing = (key for key in warning.because if objects.at(key) is None)
+    return any(key.name == release[0] or key.name.startswith(f"{release[0]}-") for key in missing)
 
 
 def _deny_or_warn(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
