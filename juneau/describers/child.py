@@ -28,6 +28,7 @@ from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.sandboxed.sandbox import PROCESSES
 from juneau.node.workers.visible_files import ETC, WRITABLE, shown
 from juneau.services import isolation
+from juneau.services.framework import VirtualService
 from juneau.services.hosting.process import prepare
 from juneau.services.load import LoadError, ServicePackage, load_package
 from juneau.services.members import claim_of
@@ -71,7 +72,8 @@ def _readable(config: DescriberConfig) -> list[Path]:
 
 def _replies(config: DescriberConfig, questions: Iterable[bytes]) -> Iterator[object]:
     """Yield the description of the package, and then a verdict for each question. Raises LoadError."""
-    claims = [claim_of(service, config.link_local) for service in load_package(config.package)]
+    services = load_package(config.package)
+    claims = [claim_of(service, config.link_local) for service in services]
     models = {claim.name: claim.settings for claim in claims if claim.settings}
     yield [
         {
@@ -80,8 +82,9 @@ def _replies(config: DescriberConfig, questions: Iterable[bytes]) -> Iterator[ob
             "pod_file": claim.pod_file,
             "pod_env": claim.pod_env,
             "defaults": _verdict(claim.settings, {}, ignore_unknown=False) if claim.settings else None,
+            "runs_where_enabled": type(service).applies_to is VirtualService.applies_to,
         }
-        for claim in claims
+        for service, claim in zip(services, claims, strict=True)
     ]
 
     for line in questions:

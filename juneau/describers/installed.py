@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
+from types import MappingProxyType
 from typing import Final
 
 from juneau.base import package_env
@@ -37,20 +38,25 @@ _RECORDED_IMPORT_S: Final = 10.0
 """How long a start waits for a package whose description is recorded."""
 
 
+class InstalledServices(list[InstalledService]):
+    outranked_by: Mapping[str, Sequence[str]] = MappingProxyType({})
+    """See `Installation.outranked_by`."""
+
+
 @asynccontextmanager
 async def installed_services(
     references: Sequence[str],
     link_local: Mapping[str, IPv4Address],
     records: Records | None = None,
     readable: Sequence[Path] = (),
-) -> AsyncIterator[list[InstalledService]]:
+) -> AsyncIterator[InstalledServices]:
     """Yield the installed services, and those that `references` name. Their settings can be checked during
     this block. Raises LoadError.
     """
     built_in = [claim_of(service, link_local) for service in own_services()]
     describers = _describers(references, link_local, readable)
     if not describers:
-        yield built_in
+        yield InstalledServices(built_in)
         return
     if cause := landlock.why_missing():
         log.warning("packages can read this process's credentials, because Landlock is missing: %s", cause)
@@ -64,7 +70,8 @@ async def installed_services(
         for key, describer in describers.items():
             recorded = records.description(key) if records else []
             in_use[key] = await _description(describer, recorded, deadline)
-        services = _in_order(built_in, describers, in_use)
+        services = InstalledServices(_in_order(built_in, describers, in_use))
+        services.outranked_by = _offset_rivals(built_in, describers, in_use)
 
         # Only now, so that a rollout that has stopped leaves the records of the working replicas.
         if records:
@@ -145,6 +152,26 @@ def _in_order(
                 check_name_is_free(reference.name, service.name)
                 named.append(describer.installed(service))
     return [installed[name] for name in sorted(installed)] + named
+
+
+def _offset_rivals(
+    built_in: list[InstalledService],
+    describers: Mapping[str, Describer],
+    descriptions: Mapping[str, list[ServiceDescription]],
+) -> dict[str, list[str]]:
+    """Return, by the name of a service, the services of other packages that take its address if enabled.
+
+    One process serves an address. Nodes give it to the built-in services, or else to the package whose name
+    sorts first.
+    """
+    earlier = [(service.name, service.offset) for service in built_in]
+    rivals = {}
+    for key in sorted(describers, key=lambda key: describers[key].name):
+        fixed = [service for service in descriptions[key] if service.offset is not None]
+        for service in fixed:
+            rivals[service.name] = [name for name, offset in earlier if offset == service.offset]
+        earlier += [(service.name, service.offset) for service in fixed if service.runs_where_enabled]
+    return rivals
 
 
 async def _record_late_imports(

@@ -48,6 +48,8 @@ class ServiceDescription(BaseModel):
     pod_env: dict[str, str]
     defaults: Verdict | None
     """The verdict on empty settings, or None for a service without a `settings_class`."""
+    runs_where_enabled: bool = False
+    """False if the service may choose its Subnets with `applies_to`, which only nodes call."""
 
 
 DESCRIPTION: Final = TypeAdapter(list[ServiceDescription])

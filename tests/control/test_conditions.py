@@ -399,7 +399,7 @@ CASES = [
         "Ready",
         "AllocationFailed",
         (vpc("shop"), subnet("a", "shop"), pod("p", "a"), webhooks_down, pod("q", "a", "10.80.0.5")),
-        "10.80.0.5 is taken by NetworkInterface default/p.eth0: delete it, or ask for another",
+        "10.80.0.5 is taken by Pod default/p: ask for another, or delete Pod default/p",
     ),
     Case(AllocationPool, "vpc-id", "Ready", "ReconcileSucceeded", ()),
     Case(
@@ -423,7 +423,7 @@ CASES = [
         "Ready",
         "AddressPending",
         (vpc("shop"), subnet("a", "shop"), pod("p", "a"), webhooks_down, pod("q", "a", "10.80.0.5")),
-        "10.80.0.5 is taken by NetworkInterface default/p.eth0",
+        "10.80.0.5 is taken by Pod default/p",
     ),
     Case(
         NetworkInterface,

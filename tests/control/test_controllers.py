@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.ipam.pool_allocation_order import PoolValues, endpoint_range
 from juneau.control.api.resources import (
     AllocationPool,
@@ -26,7 +25,6 @@ from juneau.control.api.resources import (
 )
 from juneau.control.apply import wait_gone
 from juneau.control.store.interface import Busy
-from juneau.model.addressing import InstalledService
 from tests.control.cluster import Cluster, CountingStore, node
 from tests.control.controller_manifests import GATEWAY, GUEST, POOL, PROVIDER, attachment
 from tests.manifests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
@@ -70,24 +68,6 @@ async def test_a_disabled_service_takes_no_address_and_keeps_the_one_it_had(clus
     assert (address(), cluster.get(NetworkInterface, "q.eth0").status.address) == ("", "10.80.0.6")
     await cluster.apply(on)
     assert address() == "10.80.0.5"
-
-
-async def test_an_address_that_a_pod_has_is_not_given_to_a_service_installed_later(cluster: Cluster):
-    await cluster.apply(*SHOP, pod("p", "a", "10.80.0.20"))
-    await cluster.stop()
-    cluster.installation = Installation(services=(InstalledService("late", 20), InstalledService("far", 300)))
-    await cluster.start()
-    await cluster.settled()
-    assert cluster.get(Subnet, "a").status.services == ()
-    state = cluster.state(Subnet, "a")
-    assert state.status == "True"
-    assert (
-        "service late has no address: NetworkInterface default/p.eth0 had 10.80.0.20 before it"
-        in state.message
-    )
-    await cluster.delete(Pod, "p")
-    assert [service.name for service in cluster.get(Subnet, "a").status.services] == ["late"]
-    assert not cluster.state(Subnet, "a").message
 
 
 @pytest.mark.parametrize("cluster", ["embedded"], indirect=True)  # Kubernetes would look for the StatefulSet

@@ -307,3 +307,18 @@ async def test_an_invalid_variable_is_named(shop, monkeypatch, variable):
     with pytest.raises(LoadError, match=f"{variable}: not of the form"):
         async with shop(""):
             pass
+
+
+@pytest.mark.slow
+async def test_the_control_plane_knows_which_package_gets_a_shared_offset(tmp_path):
+    chooses = "def applies_to(self, subnet, vpc): return False"
+    for name, offset, more in [("c", 5, ""), ("b", 5, ""), ("a", 5, chooses), ("d", 3, ""), ("e", None, "")]:
+        (tmp_path / f"rival_{name}.py").write_text(
+            "from juneau.services import VirtualService\n"
+            f"class Rival(VirtualService):\n    name, offset, tcp_ports = '{name}', {offset}, (80,)\n"
+            f"    async def handle_tcp(self, reader, writer): pass\n    {more}\n"
+        )
+    references = [f"{tmp_path}/rival_{name}.py:Rival" for name in "cbade"]
+    async with installed_services(references, {}) as services:
+        # Service a sorts first, but it may leave a Subnet to the others.
+        assert services.outranked_by == {"a": [], "b": [], "c": ["b"], "d": ["ntp", "proxy", "syslog"]}

@@ -14,6 +14,7 @@ from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import AlreadyExists, Refused
 from tests.control.cluster import Cluster, node, parse
+from tests.control.running_pods import member
 from tests.manifests.manifest_text import endpoint, ours, pod, service, subnet, vpc
 from tests.timing.waiting import until
 
@@ -24,12 +25,6 @@ PROVIDER = "service: {provider: {natSourceSubnet: %s}}"
 ROUTES = "{vpc: shop, routes: [{dst: 192.0.2.0/24, via: {type: blackhole}}]}"
 INGRESS = "{vpc: default, service: {namespace: default, name: web}, ingress: true}"
 ALLOCATED = "juneau.loutres.me/allocated"
-
-
-def member(name):
-    """Only for the embedded store: Kubernetes would look for the StatefulSet."""
-    owner = "{apiVersion: apps/v1, kind: StatefulSet, name: db, uid: '7', controller: true}"
-    return pod(name, "a").replace("{name: ", f"{{ownerReferences: [{owner}], name: ")
 
 
 def named(name, address):

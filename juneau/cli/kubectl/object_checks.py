@@ -60,6 +60,7 @@ def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case res.Subnet():
             yield from condition_findings.not_ready(cluster, resource)
             yield from virtual_service_checks.settings(resource)
+            yield from virtual_service_checks.missing_addresses(resource)
             yield from virtual_service_checks.dns_aliases(cluster, resource)
             yield from routed_subnet_report.check_subnet(resource)
         case res.VpcEndpoint():

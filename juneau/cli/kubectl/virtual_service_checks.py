@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from juneau.cli.kubectl import condition_findings
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED
 from juneau.control.api.conversion.recorded_addresses import record_of
+from juneau.control.api.ipam.service_address_problems import SERVICE_WITHOUT_ADDRESS
 from juneau.control.api.resources import CoreCondition, DNSZone, Pod, Subnet, Vpc, VpcEndpoint
 from juneau.control.api.resources.core import PACKAGE_CONDITION
 from juneau.model.dns_aliases import aliases_of
@@ -26,6 +28,15 @@ def settings(subnet: Subnet) -> Iterator[Finding]:
     problem = subnet.status.condition(SERVICES_CONFIGURED)
     if problem:
         yield Finding(problem.message, "correct spec.virtualServices, or install a version that accepts it")
+
+
+def missing_addresses(subnet: Subnet) -> Iterator[Finding]:
+    """Yield a finding for each enabled service that has no address in this Subnet."""
+    ready = subnet.status.condition("Ready")
+    if ready is None or ready.reason != SERVICE_WITHOUT_ADDRESS:
+        return
+    for message in ready.message.split("; "):
+        yield condition_findings.from_message(str(subnet), message)
 
 
 def dns_aliases(cluster: Cluster, subnet: Subnet) -> Iterator[Finding]:

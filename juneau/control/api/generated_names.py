@@ -67,6 +67,13 @@ def interface(pod: str, interface: str = POD_INTERFACE) -> str:
     return _valid_name(f"{pod}.{interface}")
 
 
+def pod_of_interface(name: str) -> str:
+    """Return the name of the Pod whose NetworkInterface has this name, or "" if the name was truncated."""
+    without_hash = name.rpartition(_HASH_SEPARATOR)[0] or name
+    pod = without_hash.removesuffix(f".{POD_INTERFACE}")
+    return pod if interface(pod) == name else ""
+
+
 def _joined_name(*parts: str) -> str:
     given = [part for part in parts if part]
     return _valid_name("--".join(given), "\0".join(given), ambiguous=any("--" in part for part in given))

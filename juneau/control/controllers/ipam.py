@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
 from juneau.control.api.conversion import caller_ranges, recorded_addresses
-from juneau.control.api.ipam import address_usage
+from juneau.control.api.ipam import address_holders, address_usage
 from juneau.control.api.ipam.pool_allocation_order import PoolValues
 from juneau.control.api.resources import (
     BY_KIND,
@@ -302,6 +302,8 @@ class ClaimController(Controller[AllocationClaim]):
         """The claims that ask for a specific address and wait for the end of its reuse delay, by pool and
         address. Claims that accept any address do not get it.
         """
+        self._kept_for_pod: dict[Key, Key] = {}
+        """The claims whose NetworkInterface is gone, but whose Pod still runs, by the Pod's key."""
         self._creating: set[str] = set()
         """The names of the leases that are being written."""
         self._skipped: dict[str, dict[str, None]] = {}
@@ -318,6 +320,9 @@ class ClaimController(Controller[AllocationClaim]):
         """Yield the claims to reconcile after a change of an object. If the change frees an address or id,
         also make that value available to later allocations.
         """
+        if changed.key in self._kept_for_pod:
+            yield self._kept_for_pod.pop(changed.key)
+
         match changed:
             # A claim was deleted or replaced, so the claims that wait behind it may get a value.
             case AllocationClaim() if changed.is_deleted or self.objects.at(changed.key) is not changed:
@@ -395,8 +400,12 @@ class ClaimController(Controller[AllocationClaim]):
         claim's status.
         """
         if self._is_abandoned(claim):
-            await self.disown(claim)
-            return
+            pod = address_holders.find_running_pod(self.objects, claim)
+            if pod is None:
+                await self.disown(claim)
+                return
+            # The address of a running Pod cannot change, so keep it for the Pod's next NetworkInterface.
+            self._kept_for_pod[pod.key] = claim.key
 
         # Delete the leases that are left from an earlier claim of the same name.
         referring = list(self.objects.referring(AllocationLease, claim))
@@ -548,7 +557,9 @@ class ClaimController(Controller[AllocationClaim]):
         if lease is None or not lease.owners:
             return lease is not None and _is_restored(lease)
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
-        return claim is None or not lease.is_owned_by(claim) or self._is_abandoned(claim)
+        if claim is None or not lease.is_owned_by(claim):
+            return True
+        return self._is_abandoned(claim) and address_holders.find_running_pod(self.objects, claim) is None
 
     def _choose(
         self, pool: AllocationPool, claim: AllocationClaim, earlier: AllocationValue
@@ -711,11 +722,15 @@ class ClaimController(Controller[AllocationClaim]):
         lease = self._lease_of(pool, value)
         if lease is None:
             return f"{value} is not in AllocationPool {pool.name}, or is reserved there: ask for another"
-        claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
-        if claim is not None and claim.spec.resource_ref.namespace not in ("", namespace):
+        holder = address_holders.find_holder(self.objects, pool.name, value)
+        if holder is None:
+            return f"{value} is taken: ask for another"
+        if holder.namespace not in ("", namespace):
             return f"{value} is taken in another namespace: ask for another"
-        user = f" by {claim.spec.resource_ref}" if claim else ""
-        return f"{value} is taken{user}: delete it, or ask for another"
+        if holder.kind == "Subnet":
+            return f"{value} is taken by a service of {holder}: ask for another"
+        advice = address_holders.how_to_free(self.objects, holder)
+        return f"{value} is taken by {holder}: ask for another, or {advice}"
 
 
 def _requested(claim: AllocationClaim) -> AllocationValue:

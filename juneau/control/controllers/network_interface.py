@@ -11,7 +11,9 @@ from typing import Any, Final
 
 from juneau.control.api import generated_names
 from juneau.control.api.admission import Refusal
+from juneau.control.api.conversion.recorded_addresses import has_address_in
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.ipam.address_holders import find_running_pod
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationValue,
@@ -241,7 +243,9 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
             ready_condition = ready(False, "SubnetNotFound", text)
             await self.report(interface, ready_condition, address="", mac_address="")
             return
-        if not interface.status.address and not subnet.status.is_true("Ready"):
+
+        is_of_running_pod = await self._take_over_claim(interface)
+        if not interface.status.address and not is_of_running_pod and not subnet.status.is_true("Ready"):
             ready_condition = ready(
                 False, "SubnetNotReady", f"Subnet {subnet_name} is not ready: see its conditions"
             )
@@ -250,7 +254,8 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
 
         # A running Pod keeps its address even if its namespace may no longer use the Subnet.
         refusal = self.not_allowed(interface, subnet_name)
-        enforced_refusals = [refusal] if refusal and not self._has_address(interface) else []
+        keeps_address = is_of_running_pod or self._has_address(interface)
+        enforced_refusals = [refusal] if refusal and not keeps_address else []
         denied_condition = self.refusal(interface, "NamespaceNotAllowed", enforced_refusals)
         if denied_condition:
             await self.release(interface)
@@ -266,7 +271,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
 
         address = claim.status.value.ip if claim else ""
         pod = self.objects.get(Pod, interface.spec.pod_ref.name, interface.namespace)
-        ready_condition = _ready_condition(subnet_name, address, claim, pod)
+        ready_condition = _ready_condition(subnet, address, claim, pod)
         mac = str(addressing.pod_mac(IPv4Address(address))) if address else ""
         fields: dict[str, Any] = {"address": address, "mac_address": mac}
         if pod is not None and pod.metadata.uid == interface.spec.pod_ref.uid:
@@ -279,15 +284,34 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         if interface.status.address not in ("", address):
             self.enqueue(interface.key)
 
+    async def _take_over_claim(self, interface: NetworkInterface) -> bool:
+        """If the interface's Pod already runs with the address of a claim, make the interface the owner of
+        that claim, and return True. IPAM keeps such a claim when somebody deletes the Pod's interface.
+        """
+        claim = self._find_claim(interface)
+        pod = find_running_pod(self.objects, claim) if claim else None
+        if claim is None or pod is None or pod.metadata.uid != interface.spec.pod_ref.uid:
+            return False
+
+        if not claim.is_owned_by(interface):
+            reference = claim.spec.resource_ref.model_copy(update={"uid": interface.metadata.uid})
+            spec = claim.spec.model_copy(update={"resource_ref": reference})
+            self.learn(await self.store.apply(claim.model_copy(update={"spec": spec}), self.manager))
+        return True
+
     def _has_address(self, interface: NetworkInterface) -> bool:
         """Return whether the interface has an address of the Subnet that its spec names now."""
-        pool = generated_names.subnet_pool(interface.spec.subnet)
-        claim_name = generated_names.claim(pool, interface.key, "status.address")
-        claim = self.objects.get(AllocationClaim, claim_name)
+        claim = self._find_claim(interface)
         return bool(interface.status.address) and claim is not None and claim.is_owned_by(interface)
 
+    def _find_claim(self, interface: NetworkInterface) -> AllocationClaim | None:
+        pool = generated_names.subnet_pool(interface.spec.subnet)
+        return self.objects.get(AllocationClaim, generated_names.claim(pool, interface.key, "status.address"))
 
-def _ready_condition(subnet: str, address: str, claim: AllocationClaim | None, pod: Pod | None) -> Condition:
+
+def _ready_condition(
+    subnet: Subnet, address: str, claim: AllocationClaim | None, pod: Pod | None
+) -> Condition:
     """Return an interface's Ready condition. `address` is what its `claim` was allocated, or "" if nothing
     yet.
     """
@@ -295,9 +319,13 @@ def _ready_condition(subnet: str, address: str, claim: AllocationClaim | None, p
         return ready(False, "AddressPending", pending(claim))
 
     if pod is not None and pod.status.pod_ip not in ("", address):
-        # The Pod was started without juneau's CNI plugin.
-        text = f"{pod} has {pod.status.pod_ip} of another network, and is not in Subnet {subnet}"
-        return ready(False, POD_NOT_IN_SUBNET, f"{text}: delete it, and the next one will be")
+        if has_address_in(
+            pod, subnet
+        ):  # its claim was lost, as in a restore of etcd, and the address was taken
+            text = f"{pod} has {pod.status.pod_ip}, which {subnet} no longer allocates to it"
+        else:  # it was started without juneau's CNI plugin
+            text = f"{pod} has {pod.status.pod_ip} of another network, and is not in {subnet}"
+        return ready(False, POD_NOT_IN_SUBNET, f"{text}: delete {pod}, and create it again")
 
     return ready(True, "ReconcileSucceeded")
 
@@ -308,7 +336,8 @@ def _namespace_condition(interface: NetworkInterface, refusal: Refusal | None) -
     has that condition already.
     """
     if refusal is not None:
-        text = f"{refusal.cause} any more, and the Pod stays only while it runs: delete it, or {refusal.hint}"
+        cause = f"{refusal.cause} any more, and the Pod stays only while it runs"
+        text = f"{cause}: delete the Pod, or {refusal.hint}"
         yield condition(NAMESPACE_ALLOWED, False, "NamespaceNotAllowed", text)
     elif interface.status.condition(NAMESPACE_ALLOWED):
         yield condition(NAMESPACE_ALLOWED, True, "Allowed")

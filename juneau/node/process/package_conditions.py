@@ -99,8 +99,10 @@ class PackageConditions:
         problems = _summary(text for each in workers for text in each.problems())
         reasons = _summary(text for each in workers for text in each.reasons_not_ready())
         of_reloads = _summary(each.reload_problem for each in workers if each.reload_problem)
-        if problems:
+        if any(each.problem or each.failed for each in workers):
             state = "False", "Failed", f"{version} has failed: {problems}"
+        elif problems:  # only in some Subnets, for example where a Pod has the service's address
+            state = "False", "Failed", f"{version} runs, but {problems}"
         elif of_reloads:
             state = (
                 "False",

@@ -10,6 +10,7 @@ from typing import Final
 from juneau.control.api.admission import (
     bandwidth,
     caller_addresses,
+    client_configuration_warnings,
     cluster_cidrs,
     copied_pod_warnings,
     egress_addresses,
@@ -80,6 +81,7 @@ def find_warnings(
             yield from _warn_of_ineffective_label(made, "subnet", made.subnet)
             yield from _pod_warnings(objects, given, made)
             yield from _warn_of_deleted_network(objects, made)
+            yield from client_configuration_warnings.find_warnings(objects, made, installation)
             yield from copied_pod_warnings.warn_of_copied_settings(objects, given, made, installation)
             yield from caller_addresses.backend_warnings(objects, made, "it is")
         case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(given, old):

@@ -109,7 +109,7 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
             if subnet is None:
                 return ""
             pod = objects.get(Pod, spec.pod_ref.name, key.namespace)
-            if pod is not None and pod.metadata.uid == spec.pod_ref.uid and _has_address_in(pod, subnet):
+            if pod is not None and pod.metadata.uid == spec.pod_ref.uid and has_address_in(pod, subnet):
                 return pod.status.pod_ip  # its interface was deleted, or is not in a snapshot of etcd
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
         case Subnet() as subnet if attribute.startswith(SERVICE_FIELD):
@@ -117,7 +117,7 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
     return ""
 
 
-def _has_address_in(pod: Pod, subnet: Subnet) -> bool:
+def has_address_in(pod: Pod, subnet: Subnet) -> bool:
     try:
         return IPv4Address(pod.status.pod_ip) in subnet.spec.cidr
     except ValueError:

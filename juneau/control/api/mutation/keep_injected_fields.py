@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation import address_check, node_placement, pod_config_files, pod_subnet_and_dns
-from juneau.control.api.resources import ANNOTATION, Container, Pod
+from juneau.control.api.resources import ANNOTATION, Container, Pod, Subnet
 
 _T = TypeVar("_T")
 _M = TypeVar("_M", bound=BaseModel)
@@ -30,8 +30,14 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
     if not pod.metadata.annotation("subnet"):
         pod = pod.with_metadata(annotations=pod.metadata.annotations | {f"{ANNOTATION}subnet": subnet.name})
     pod = address_check.with_record(pod, address_check.recorded_cidr(old))
-    if pod.spec == old.spec:
-        return pod
+    if pod.spec != old.spec:
+        pod = _with_spec_additions(pod, old, subnet, installation)
+    if pod_config_files.is_safe_to_evict(old):
+        pod = pod_config_files.with_volumes_safe_to_evict(pod)
+    return pod
+
+
+def _with_spec_additions(pod: Pod, old: Pod, subnet: Subnet, installation: Installation) -> Pod:
     ours = {
         variable
         for service in installation.services

@@ -20,16 +20,20 @@ We rejected three other sources of the public CAs:
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Final
 
 from juneau.control.api.cluster_settings import INIT_IMAGE, Installation
-from juneau.control.api.resources import Container, PodSpec, Volume, VolumeMount
+from juneau.control.api.resources import Container, Pod, PodSpec, Volume, VolumeMount
 from juneau.model.addressing import PUBLIC_CAS
 
 WRITER: Final = "juneau-files"
 """The name of the init container that writes the files. The names of its volumes append a number to it."""
+SAFE_TO_EVICT: Final = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
+"""The annotation that lists a Pod's emptyDirs whose loss does no harm, with commas and without spaces. The
+cluster autoscaler never removes a node on which a Pod has another emptyDir.
+"""
 _IMAGE_WITH_CAS: Final = "alpine:3.22"
 """It replaces the default init image if a file needs the public CAs, which busybox lacks."""
 _PRINT_PUBLIC_CAS: Final = (
@@ -58,7 +62,33 @@ container. Devices are left out, because it needs none.
 
 
 def is_ours(part: Volume | VolumeMount) -> bool:
-    return part.name.rstrip("0123456789") == f"{WRITER}-"
+    return _is_our_name(part.name)
+
+
+def _is_our_name(volume: str) -> bool:
+    return volume.rstrip("0123456789") == f"{WRITER}-"
+
+
+def has_cas(text: str) -> bool:
+    """Return whether a file's text has certificates that programs of the Pod will trust."""
+    return PUBLIC_CAS in text or "-----BEGIN CERTIFICATE-----" in text
+
+
+def with_volumes_safe_to_evict(pod: Pod) -> Pod:
+    """Return the Pod with our volumes in its annotation `SAFE_TO_EVICT`, after those that it lists itself."""
+    listed = pod.metadata.annotations.get(SAFE_TO_EVICT, "")
+    names = listed.split(",") if listed else []
+    missing = [volume.name for volume in pod.spec.volumes if is_ours(volume) and volume.name not in names]
+    if not missing:
+        return pod
+    return pod.with_metadata(
+        annotations=pod.metadata.annotations | {SAFE_TO_EVICT: ",".join(names + missing)}
+    )
+
+
+def is_safe_to_evict(pod: Pod) -> bool:
+    """Return whether the Pod's annotation `SAFE_TO_EVICT` lists a volume of ours."""
+    return any(map(_is_our_name, pod.metadata.annotations.get(SAFE_TO_EVICT, "").split(",")))
 
 
 def writer_of(spec: PodSpec) -> Container | None:
@@ -80,11 +110,17 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     commands: list[str] = []
     volumes: dict[str, str] = {}
     """The name of the volume for each directory."""
+    ca_mounts: list[VolumeMount] = []
     for path, text in files.items():
         directory, _, name = path.rpartition("/")
         volume = volumes.setdefault(directory, f"{WRITER}-{len(volumes)}")
         commands.append(f"{_print_command(text)} > {shlex.quote(f'/{volume}/{name}')}")
-    first = [_with_mounts(each, volumes) for each in spec.init_containers if each is not writer]
+        if has_cas(text):
+            # All containers share the file, so one could replace the CAs that another trusts. Only the file
+            # is read-only, because containers may write beside it.
+            ca_mounts.append(VolumeMount(name=volume, mount_path=path, sub_path=name, read_only=True))
+
+    first = [_with_mounts(each, volumes, ca_mounts) for each in spec.init_containers if each is not writer]
     if files:  # other webhooks may have changed an earlier writer, for example its image
         writer = (writer or init_container(WRITER, spec, installation)).model_copy(
             update={"command": ["sh", "-c", " && ".join(commands)]}
@@ -95,7 +131,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     have = {each.name for each in spec.volumes}
     kept = [each for each in spec.volumes if not is_ours(each) or each.name in volumes.values()]
     added = [Volume(name=volume, empty_dir={}) for volume in volumes.values() if volume not in have]
-    containers = [_with_mounts(each, volumes) for each in spec.containers]
+    containers = [_with_mounts(each, volumes, ca_mounts) for each in spec.containers]
     return spec.model_copy(
         update={"init_containers": first, "containers": containers, "volumes": kept + added}
     )
@@ -149,16 +185,19 @@ def _security_context(spec: PodSpec) -> dict[str, object]:
     return context
 
 
-def _with_mounts(container: Container, volumes: Mapping[str, str]) -> Container:
+def _with_mounts(
+    container: Container, volumes: Mapping[str, str], file_mounts: Sequence[VolumeMount] = ()
+) -> Container:
     """Return the container with exactly these of juneau's volumes mounted. `volumes` maps each directory to
-    the name of its volume. A directory at or below one of the container's own mounts is skipped, because
-    juneau's volume would hide the files that the author has mounted there.
+    the name of its volume, and `file_mounts` go on top of those. A path at or below one of the container's
+    own mounts is skipped, because juneau's volume would hide the files that the author has mounted there.
     """
     own = [PurePosixPath(mount.mount_path) for mount in container.volume_mounts if not is_ours(mount)]
+    directory_mounts = [VolumeMount(name=volume, mount_path=path) for path, volume in volumes.items()]
     wanted = [
-        VolumeMount(name=volume, mount_path=directory)
-        for directory, volume in volumes.items()
-        if not any(map(PurePosixPath(directory).is_relative_to, own))
+        mount
+        for mount in (*directory_mounts, *file_mounts)
+        if not any(map(PurePosixPath(mount.mount_path).is_relative_to, own))
     ]
     kept = [mount for mount in container.volume_mounts if not is_ours(mount) or mount in wanted]
     mounts = kept + [mount for mount in wanted if mount not in kept]
