@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from juneau.control.api import generated_names
 from juneau.control.api.conversion import caller_ranges
-from juneau.control.api.conversion.recorded_addresses import SERVICE_FIELD
+from juneau.control.api.generated_names import SERVICE_FIELD
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.ipam.pods_outside_pod_cidrs import EXPOSED, address_outside
 from juneau.control.api.resources import (

@@ -285,8 +285,8 @@ class VirtualService:
     """
     offset: int | None = None
     """The position of the service's address in each Subnet: 5 is `.5` of a /24. Services with different ports
-    may share it. With None, each Subnet gives the service a free address. In both cases no Pod gets that
-    address.
+    may share it. With None, each Subnet gives the service a free address. In both cases no new Pod gets that
+    address. Prefer None: where an older Pod has the address at this offset, the service does not answer.
 
     A Subnet lists the address in `status.services`.
     """
@@ -294,7 +294,7 @@ class VirtualService:
     """A file that Pods need to find the service. Every new Pod gets it.
 
     Its text may contain `{address}` and `{public_cas}`. The file's volume is mounted over the whole
-    directory.
+    directory. A file with certificates is read-only.
     """
     pod_env: Mapping[str, str] = MappingProxyType({})
     """Environment variables for every new Pod. In a value, `{address}` stands for the service's address, and

@@ -8,9 +8,9 @@ from typing import Final
 from juneau.cli.kubectl import condition_findings
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
+from juneau.control.api.addresses.service_problems import SERVICE_WITHOUT_ADDRESS
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED
 from juneau.control.api.conversion.recorded_addresses import record_of
-from juneau.control.api.ipam.service_address_problems import SERVICE_WITHOUT_ADDRESS
 from juneau.control.api.resources import CoreCondition, DNSZone, Pod, Subnet, Vpc, VpcEndpoint
 from juneau.control.api.resources.core import PACKAGE_CONDITION
 from juneau.model.dns_aliases import aliases_of

@@ -15,6 +15,10 @@ TRANSIT_TABLE_IDS: Final = "transit-gateway-route-table-id"
 
 POD_INTERFACE: Final = "eth0"
 POD_ADDRESS_FIELD: Final = "status.podAddresses."
+SERVICE_FIELD: Final = "status.services."
+"""The prefix of `spec.attribute` in an AllocationClaim for the address of a service. The name of the service
+follows the prefix.
+"""
 
 _MAX_NAME_LENGTH: Final = 253
 _HASH_SEPARATOR: Final = "---"

@@ -24,8 +24,9 @@ from itertools import chain, filterfalse
 from typing import Any, Final, NamedTuple
 
 from juneau.control.api import generated_names
+from juneau.control.api.addresses import holders
 from juneau.control.api.conversion import caller_ranges, recorded_addresses
-from juneau.control.api.ipam import address_holders, address_usage
+from juneau.control.api.ipam import address_usage
 from juneau.control.api.ipam.pool_allocation_order import PoolValues
 from juneau.control.api.resources import (
     BY_KIND,
@@ -400,7 +401,7 @@ class ClaimController(Controller[AllocationClaim]):
         claim's status.
         """
         if self._is_abandoned(claim):
-            pod = address_holders.find_running_pod(self.objects, claim)
+            pod = holders.find_running_pod(self.objects, claim)
             if pod is None:
                 await self.disown(claim)
                 return
@@ -559,7 +560,7 @@ class ClaimController(Controller[AllocationClaim]):
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
         if claim is None or not lease.is_owned_by(claim):
             return True
-        return self._is_abandoned(claim) and address_holders.find_running_pod(self.objects, claim) is None
+        return self._is_abandoned(claim) and holders.find_running_pod(self.objects, claim) is None
 
     def _choose(
         self, pool: AllocationPool, claim: AllocationClaim, earlier: AllocationValue
@@ -722,14 +723,14 @@ class ClaimController(Controller[AllocationClaim]):
         lease = self._lease_of(pool, value)
         if lease is None:
             return f"{value} is not in AllocationPool {pool.name}, or is reserved there: ask for another"
-        holder = address_holders.find_holder(self.objects, pool.name, value)
+        holder = holders.find_holder(self.objects, pool.name, value)
         if holder is None:
             return f"{value} is taken: ask for another"
         if holder.namespace not in ("", namespace):
             return f"{value} is taken in another namespace: ask for another"
         if holder.kind == "Subnet":
             return f"{value} is taken by a service of {holder}: ask for another"
-        advice = address_holders.how_to_free(self.objects, holder)
+        advice = holders.how_to_free(self.objects, holder)
         return f"{value} is taken by {holder}: ask for another, or {advice}"
 
 

@@ -10,10 +10,10 @@ from ipaddress import IPv4Address
 from typing import Any, Final
 
 from juneau.control.api import generated_names
+from juneau.control.api.addresses.holders import find_running_pod
 from juneau.control.api.admission import Refusal
 from juneau.control.api.conversion.recorded_addresses import has_address_in
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.ipam.address_holders import find_running_pod
 from juneau.control.api.resources import (
     AllocationClaim,
     AllocationValue,

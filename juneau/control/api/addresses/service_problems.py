@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from juneau.control.api import generated_names
+from juneau.control.api.addresses.holders import find_holder, how_to_free
 from juneau.control.api.cluster_settings import Installation
-from juneau.control.api.conversion.recorded_addresses import SERVICE_FIELD
+from juneau.control.api.generated_names import SERVICE_FIELD
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.ipam.address_holders import find_holder, how_to_free
 from juneau.control.api.ipam.pool_allocation_order import PoolValues
 from juneau.control.api.resources import (
     AllocationClaim,
