@@ -132,8 +132,10 @@ class SimulatedCluster(Cluster):
         self._runner.run(self.store.update_status(changed))
 
     def run(self, command: str) -> Report:
-        self.objects, self._read = Objects(), set()
-        with patch.object(vxlan_check, "check", lambda _, *ends: self.tested_paths.append(ends) or ()):
+        self.objects, self._read_namespaces = Objects(), set()
+        with patch.object(
+            vxlan_check, "check_overlay", lambda _, *ends: self.tested_paths.append(ends) or ()
+        ):
             done = CliRunner().invoke(app, f"{command} -o json", obj=self, catch_exceptions=False)
         shown = Report(**json.loads(done.output))
         assert done.exit_code == bool(shown.problems)

@@ -109,10 +109,10 @@ def test_the_config_map_of_a_tenant_is_ignored():
 
 
 def test_a_sysdump_has_the_conflicts_but_no_other_option(monkeypatch):
-    monkeypatch.setattr(sysdump, "_sources", lambda cluster: [("versions.txt", str)])
+    monkeypatch.setattr(sysdump, "_archive_entries", lambda cluster: [("versions.txt", str)])
     file = io.BytesIO()
     with cluster_with(lambda: [config_map("cni-exclusive=true token=secret")]) as cluster:
-        assert sysdump.write(cluster, file) == []
+        assert sysdump.write_sysdump(cluster, file) == []
 
     with ZipFile(file) as archive:
         [problem] = json.loads(archive.read("audit.json"))

@@ -22,7 +22,7 @@ QUOTE = "node two has reported: its cause"
     ],
 )
 def test_an_event_of_a_node(reason, is_ready, causes, warnings, monkeypatch):
-    monkeypatch.setattr(sysdump, "_sources", lambda cluster: [("versions.txt", str)])
+    monkeypatch.setattr(sysdump, "_archive_entries", lambda cluster: [("versions.txt", str)])
     dump = io.BytesIO()
     event = {"reason": reason, "message": "its cause", "involvedObject": {"name": "two"}}
     with world() as cluster:
@@ -31,7 +31,7 @@ def test_an_event_of_a_node(reason, is_ready, causes, warnings, monkeypatch):
         if not is_ready:
             cluster.down.add("two")
         report = cluster.run("audit")
-        sysdump.write(cluster, dump)
+        sysdump.write_sysdump(cluster, dump)
 
     assert [finding["cause"] for finding in report.problems[:1]] == causes
     assert report.facts.get("warning", []) == warnings

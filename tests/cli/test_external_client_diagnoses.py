@@ -7,7 +7,7 @@ import yaml
 
 from juneau.cli.kubectl import describe_as_tenant
 from juneau.cli.kubectl.cluster_client import ClusterError, Forbidden
-from juneau.cli.kubectl.service_exposure import denied_clients
+from juneau.cli.kubectl.service_exposure import check_snat_clients_allowed
 from juneau.cli.terminal_output import PARTLY_TRACED
 from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_PORTS, SERVICE_READY
@@ -149,7 +149,7 @@ def test_a_user_who_may_not_read_the_vpc_learns_that_an_ip_block_is_missing(monk
             return get(kind, *name)
 
         monkeypatch.setattr(cluster, "get", restricted)
-        [found] = denied_clients(cluster, web)
+        [found] = check_snat_clients_allowed(cluster, web)
         assert "denies an ingress controller" in found.cause
         assert "ipBlock" in found.advice
 
@@ -198,7 +198,7 @@ def test_a_tenant_sees_the_backends_problem_unless_the_service_has_no_vpc():
                 cluster.store.objects.get(res.Service, "web", "default"), {"conditions": [problem]}
             )
             web = cluster.store.objects.get(res.Service, "web", "default")
-            assert len(describe_as_tenant._service(cluster, web)) == problems
+            assert len(describe_as_tenant._check_service(cluster, web)) == problems
 
 
 def test_host_network_is_named_as_the_cause():

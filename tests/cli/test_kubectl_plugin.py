@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.kubectl import sysdump
-from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden, full_name
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, Forbidden, kubectl_resource_name
 from juneau.cli.kubectl.commands import app
 from juneau.control.api.resources import ANNOTATION, BY_KIND
 from tests.docs.doc_blocks import ROOT
@@ -114,7 +114,7 @@ def test_describe_shows_the_caller_range_of_a_pod():
 )
 def test_describe_needs_no_permission_but_for_the_object_itself(readable, monkeypatch):
     kind = readable["kind"]
-    allowed = ("get", full_name(BY_KIND[kind]), "--namespace=default")
+    allowed = ("get", kubectl_resource_name(BY_KIND[kind]), "--namespace=default")
 
     def kubectl(_, *arguments):
         if arguments[:3] != allowed:
@@ -150,7 +150,7 @@ def test_a_sysdump_has_no_free_text_of_users():
     login("{secret}")
 ValueError: {secret}
 """
-    kept = json.dumps([*map(sysdump.without_secrets, items), *sysdump.own_lines(log)])
+    kept = json.dumps([*map(sysdump.without_secrets, items), *sysdump.filter_log_lines(log)])
     assert secret not in kept
     for text in ("192.0.2.53", "started", "line 3", "ValueError", "3 other lines"):
         assert text in kept

@@ -82,7 +82,7 @@ def test_a_condition_is_followed_by_its_reason():
 
 @pytest.mark.parametrize("cause", ["has no number yet", "is not ready (it has no VNI yet)"])
 def test_a_route_without_a_reason_names_its_subnet_in_either_wording(cause):
-    assert legacy_reason_codes.awaited_by_route(f"Subnet a {cause}: see its conditions") == res.Key(
+    assert legacy_reason_codes.parse_awaited_key(f"Subnet a {cause}: see its conditions") == res.Key(
         "Subnet", "a"
     )
 
@@ -131,4 +131,4 @@ def test_an_older_node_gives_the_same_report(command, cause):
     ],
 )
 def test_the_dns_sources_of_129327f(source, origins):
-    assert [(each.kind, each.zone) for each in legacy_reason_codes.dns_origins(source)] == origins
+    assert [(each.kind, each.zone) for each in legacy_reason_codes.parse_dns_origins(source)] == origins

@@ -28,9 +28,9 @@ def test_one_cause(second: dict[str, object], cause: str, advice: str, monkeypat
     for each in results.values():
         each["address"] = int(IPv4Address(each["address"]))
     steps = iter([{node: each[step] for node, each in results.items()} for step in GOOD])
-    monkeypatch.setattr(vxlan_check, "_started", lambda *_: nullcontext())
-    monkeypatch.setattr(vxlan_check, "_step", lambda _: next(steps))
+    monkeypatch.setattr(vxlan_check, "_run_test_process", lambda *_: nullcontext())
+    monkeypatch.setattr(vxlan_check, "_read_next_numbers", lambda _: next(steps))
     with world() as cluster:
-        (found,) = vxlan_check.check(cluster, "one", "two")
+        (found,) = vxlan_check.check_overlay(cluster, "one", "two")
     assert cause in found.cause
     assert advice in found.advice

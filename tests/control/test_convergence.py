@@ -172,7 +172,7 @@ class RunningNode:
         """Return what `kubectl juneau audit` finds."""
         rows = [row async for row in self.reconciler.applied()]
         cluster = SimpleNamespace(objects=objects, ask=lambda node, path: rows)
-        return sorted(map(str, node_comparison._of_node(cluster, set(), HERE)))
+        return sorted(map(str, node_comparison._node_differences(cluster, set(), HERE)))
 
     async def watches_as(self, other):
         """A node goes on watching a Vpc that it has left until its next review."""

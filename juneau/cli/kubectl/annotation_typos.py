@@ -8,15 +8,16 @@ from typing import Final
 
 from juneau.control.api.resources import ANNOTATION, GROUP, Resource
 
-SIMILAR: Final = 0.8
+MIN_SIMILARITY: Final = 0.8
 """The lowest `similarity` at which one text counts as a misspelling of another."""
 
 
 def similarity(one: str, other: str) -> float:
+    """Return how alike two texts are, from 0 to 1."""
     return SequenceMatcher(None, one, other).ratio()
 
 
-def mistakes(resource: Resource, key: str) -> Iterator[str]:
+def find_annotation_mistakes(resource: Resource, key: str) -> Iterator[str]:
     """Yield a description of each mistake that keeps the object from having juneau's annotation `key`, such
     as "subnet".
 
@@ -29,6 +30,10 @@ def mistakes(resource: Resource, key: str) -> Iterator[str]:
     if ANNOTATION + key in resource.metadata.labels:
         yield f"it has {ANNOTATION}{key} as a label, not as an annotation"
     for name in resource.metadata.annotations:
-        prefix, _, rest = name.rpartition("/")
-        if rest == key and ("juneau" in prefix or similarity(prefix, GROUP) >= SIMILAR):
-            yield f"its annotation {name} is {'empty' if prefix == GROUP else 'misspelt'}"
+        prefix, _, suffix = name.rpartition("/")
+        if suffix != key:
+            continue
+        if prefix == GROUP:
+            yield f"its annotation {name} is empty"
+        elif "juneau" in prefix or similarity(prefix, GROUP) >= MIN_SIMILARITY:
+            yield f"its annotation {name} is misspelt"

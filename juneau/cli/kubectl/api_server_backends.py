@@ -39,49 +39,54 @@ class _Call(NamedTuple):
     by_pod_ip: bool
 
 
-def check(cluster: Cluster, services: Sequence[Service]) -> Iterator[Finding]:
+def check_reachable(cluster: Cluster, services: Sequence[Service]) -> Iterator[Finding]:
     """Yield a finding for each webhook or aggregated API whose backend is one of `services`, and is in a Vpc
     in which the cluster network does not reach it.
     """
-    for caller, service, by_cluster_ip, by_pod_ip in _calls(cluster, services):
+    for caller, service, by_cluster_ip, by_pod_ip in _api_server_calls(cluster, services):
         if not by_cluster_ip and not by_pod_ip:
             cause = f"the API server cannot call {caller}, because {service} is in Vpc {service.vpc}"
             yield Finding(cause, _ADVICE)
 
 
-def notes(cluster: Cluster, services: Sequence[Service]) -> Iterator[Fact]:
-    """Yield a note for each that is open, because we cannot see from where and how the API server dials."""
-    has_open_paths = any(each.spec.cluster_ports for each in cluster.objects.all(Subnet)) or any(
-        each.spec.serve_cluster_ip for each in cluster.objects.all(VpcEndpoint)
-    )
-    if not has_open_paths:
-        return  # to list the CRDs takes long
+def reachability_notes(cluster: Cluster, services: Sequence[Service]) -> Iterator[Fact]:
+    """Yield a note for each webhook or aggregated API among `services` that the cluster network reaches.
 
-    for caller, service, by_cluster_ip, by_pod_ip in _calls(cluster, services):
-        start = f"the API server reaches {service} for {caller} only through a node with juneau"
+    Whether the API server reaches it too depends on where the API server runs and on its flags, which we
+    cannot see.
+    """
+    has_cluster_ports = any(subnet.spec.cluster_ports for subnet in cluster.objects.all(Subnet))
+    serves_cluster_ips = any(endpoint.spec.serve_cluster_ip for endpoint in cluster.objects.all(VpcEndpoint))
+    if not has_cluster_ports and not serves_cluster_ips:
+        return  # nothing is reachable, so skip the slow listing of the CRDs
+
+    for caller, service, by_cluster_ip, by_pod_ip in _api_server_calls(cluster, services):
+        note = f"the API server reaches {service} for {caller} only through a node with juneau"
         if by_cluster_ip and by_pod_ip:
-            yield "note", start
+            yield "note", note
         elif by_cluster_ip:
-            yield "note", f"{start}, and only without --enable-aggregator-routing; otherwise {_BY_POD_IP}"
+            yield "note", f"{note}, and only without --enable-aggregator-routing; otherwise {_BY_POD_IP}"
         elif by_pod_ip:
-            yield "note", f"{start}, and only with --enable-aggregator-routing; otherwise {_BY_CLUSTER_IP}"
+            yield "note", f"{note}, and only with --enable-aggregator-routing; otherwise {_BY_CLUSTER_IP}"
 
 
-def _calls(cluster: Cluster, services: Sequence[Service]) -> Iterator[_Call]:
+def _api_server_calls(cluster: Cluster, services: Sequence[Service]) -> Iterator[_Call]:
     """Yield the API server's calls to those of `services` that are in a Vpc other than `default`.
 
     ExternalName Services are skipped, and so are kinds that the user may not list.
     """
-    in_vpcs = {
-        each.key: each for each in services if each.vpc != DEFAULT_VPC and each.spec.type != "ExternalName"
+    services_in_vpcs = {
+        service.key: service
+        for service in services
+        if service.vpc != DEFAULT_VPC and service.spec.type != "ExternalName"
     }
-    if not in_vpcs:
+    if not services_in_vpcs:
         return
     for kind in _KINDS:
         with suppress(Forbidden):
             for item in cluster.items(kind):
-                for key, port in dict.fromkeys(_called(item)):
-                    service = in_vpcs.get(key)
+                for key, port in dict.fromkeys(_called_services(item)):  # without duplicates
+                    service = services_in_vpcs.get(key)
                     if service:
                         yield _Call(
                             f"{item['kind']} {item['metadata']['name']}",
@@ -91,11 +96,13 @@ def _calls(cluster: Cluster, services: Sequence[Service]) -> Iterator[_Call]:
                         )
 
 
-def _called(item: dict[str, Any]) -> Iterator[tuple[Key, int]]:
+def _called_services(item: dict[str, Any]) -> Iterator[tuple[Key, int]]:
     """Yield each Service and port that the API server calls for a webhook, APIService or CRD."""
+    # An APIService names its Service in its spec. Webhooks, also a CRD's for conversion, have a clientConfig.
     spec = item.get("spec") or {}
-    hooks = [*item.get("webhooks", ()), spec.get("conversion", {}).get("webhook", {})]
-    for place in (spec, *(hook.get("clientConfig", {}) for hook in hooks)):
-        match place.get("service"):
+    webhooks = [*item.get("webhooks", ()), spec.get("conversion", {}).get("webhook", {})]
+    client_configs = [webhook.get("clientConfig", {}) for webhook in webhooks]
+    for config in (spec, *client_configs):
+        match config.get("service"):
             case {"name": str(name), "namespace": str(namespace)}:
-                yield Key("Service", name, namespace), place["service"].get("port", 443)
+                yield Key("Service", name, namespace), config["service"].get("port", 443)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, call_in_parallel
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.control.api.admission import bandwidth
 from juneau.control.api.conversion.bandwidth_limits import HINT, describe_limits, invalid_limit_messages
@@ -18,21 +18,23 @@ _MAX_NODES: Final = 32
 _METRIC: Final = "the metric juneau_bandwidth_drops_total"
 
 
-def of_pod(pod: Pod) -> Iterator[Fact]:
+def pod_facts(pod: Pod) -> Iterator[Fact]:
+    """Yield a report line with the bandwidth limits of a Pod of a Vpc, if it has any."""
     if pod.subnet != DEFAULT_SUBNET and describe_limits(pod):
         yield "bandwidth", f"{describe_limits(pod)}, within the limit of its Vpc"
 
 
-def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
+def vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
     """Yield a Vpc's limits, and its drops on each node. Drops are no problem: TCP finds its rate by them."""
     if not describe_limits(vpc):
         return
     yield "bandwidth", f"{describe_limits(vpc)}, on each node"
 
+    # Each node counts only its own drops, so ask the daemons.
     nodes = sorted({pod.spec.node_name for pod in cluster.own_pods(DAEMON) if pod.is_ready})
-    answers = for_each(nodes[:_MAX_NODES], lambda node: cluster.ask(node, "bandwidth"))
+    drops_by_node = call_in_parallel(nodes[:_MAX_NODES], lambda node: cluster.ask(node, "bandwidth"))
     errors = {}
-    for node, rows in answers.items():
+    for node, rows in drops_by_node.items():
         if isinstance(rows, ClusterError):
             errors[node] = rows
             continue
@@ -50,12 +52,16 @@ def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
 
 
 def check_pod(pod: Pod) -> Iterator[Finding]:
+    """Yield a finding for each invalid bandwidth annotation of a running Pod of a Vpc."""
     if pod.subnet != DEFAULT_SUBNET and not pod.has_ended:
         for cause in invalid_limit_messages(pod):
             yield Finding(f"{pod}: {cause}, so it is ignored", HINT)
 
 
 def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:
+    """Yield a finding for each invalid bandwidth limit of a Vpc, and if some nodes do not enforce its
+    limits.
+    """
     for cause in invalid_limit_messages(vpc):
         yield Finding(f"{vpc}: {cause}, so the lowest one applies", HINT)
 

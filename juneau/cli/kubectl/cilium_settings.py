@@ -41,7 +41,7 @@ _BPF_HOST_ROUTING: Final = _Conflict(
 )
 
 
-def find(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
+def check_cilium(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
     """Return what was checked, and a finding for each setting to change. Without Cilium, both are empty."""
     selector = f"--field-selector=metadata.name={_CONFIG_MAP}"
     try:
@@ -57,23 +57,23 @@ def find(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
         if namespace and namespace.is_confined:
             continue  # a tenant may give its own ConfigMap this name
 
-        place = f"ConfigMap {namespace_name}/{_CONFIG_MAP}"
-        facts.append(("cilium", f"checked the settings in {place}"))
+        config_map_title = f"ConfigMap {namespace_name}/{_CONFIG_MAP}"
+        facts.append(("cilium", f"checked the settings in {config_map_title}"))
         options = config_map.get("data") or {}
-        for conflict in _conflicts(options):
-            findings.append(Finding(conflict.cause, _advice(conflict, options, place)))
+        for conflict in _find_conflicts(options):
+            findings.append(Finding(conflict.cause, _conflict_advice(conflict, options, config_map_title)))
     return facts, findings
 
 
-def _advice(conflict: _Conflict, options: Mapping[str, str], place: str) -> str:
-    advice = (
-        f"set {conflict.chart_value} in Cilium's chart ({conflict.option} in {place}), and restart its agents"
-    )
+def _conflict_advice(conflict: _Conflict, options: Mapping[str, str], config_map_title: str) -> str:
+    """Return advice on changing the setting that causes `conflict`. `options` are Cilium's current ones."""
+    change = f"set {conflict.chart_value} in Cilium's chart ({conflict.option} in {config_map_title})"
+    advice = f"{change}, and restart its agents"
     if conflict is not _BPF_HOST_ROUTING:
         return advice
 
     # The warning comes first, because the value alone would take the cluster network down.
-    if features := " and ".join(_needing_bpf_host_routing(options)):
+    if features := " and ".join(_features_needing_bpf_host_routing(options)):
         advice = f"first turn off {features}, or Cilium's agents will not start. Then {advice}"
     return (
         f"{advice}. If you cannot, juneau's node.encryption=required closes the overlay's port, but ordinary"
@@ -81,7 +81,7 @@ def _advice(conflict: _Conflict, options: Mapping[str, str], place: str) -> str:
     )
 
 
-def _needing_bpf_host_routing(options: Mapping[str, str]) -> Iterator[str]:
+def _features_needing_bpf_host_routing(options: Mapping[str, str]) -> Iterator[str]:
     """Yield the features in use with which Cilium's agent refuses legacy host routing."""
     is_on = partial(_is_on, options)
     if is_on("enable-ipv4-big-tcp") or is_on("enable-ipv6-big-tcp"):
@@ -96,8 +96,11 @@ def _is_on(options: Mapping[str, str], name: str, default: str = "false") -> boo
     return options.get(name, default).strip().lower() in ("true", "t", "1")
 
 
-def _conflicts(options: Mapping[str, str]) -> Iterator[_Conflict]:
-    """Decide as the agent of Cilium 1.19 does, with its defaults for missing options."""
+def _find_conflicts(options: Mapping[str, str]) -> Iterator[_Conflict]:
+    """Yield each feature that Cilium's `options` turn on and that breaks juneau.
+
+    It decides as the agent of Cilium 1.19 does, with that agent's defaults for missing options.
+    """
     is_on = partial(_is_on, options)
     if is_on("cni-exclusive"):
         yield _EXCLUSIVE_CNI

@@ -23,12 +23,13 @@ from juneau.model.cluster import DEFAULT_VPC
 SYSTEM: Final = "juneau-system"
 DAEMON: Final = "juneau-node"
 TIMEOUT_S: Final = 60
-_AT_ONCE: Final = 8
-_NUMEROUS: Final = (res.AllocationClaim, res.AllocationLease)
+_PARALLEL_CALLS: Final = 8
+_ALL_NAMESPACES: Final = "*"
+_NUMEROUS_KINDS: Final = (res.AllocationClaim, res.AllocationLease)
 """The kinds that have one object per allocated address. `Cluster.read` skips them; only `read_all` reads
 them.
 """
-_ASK: Final = """
+_ASK_SCRIPT: Final = """
 import json, sys
 from juneau.node import CONTROL
 from juneau.node.observe import client
@@ -73,11 +74,14 @@ class Cluster:
         self.objects = Objects()
         """The cache of all objects that have been read so far."""
         self._namespace = namespace
-        self._read: set[str] = set()
+        self._read_namespaces: set[str] = set()
 
     def kubectl(self, *arguments: str) -> str:
+        """Run kubectl and return its output. Raise NoSuchKind, Forbidden or another ClusterError if it
+        fails.
+        """
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 [*self.program, *arguments],
                 capture_output=True,
                 encoding="utf-8",
@@ -90,22 +94,26 @@ class Cluster:
         except subprocess.TimeoutExpired:
             text = f"no response within {TIMEOUT_S} s (try kubectl get nodes)"
             raise ClusterError(f"kubectl {arguments[0]}: {text}") from None
-        if done.returncode and _NO_SUCH_KIND in done.stderr:
-            raise NoSuchKind(last_error(done.stderr))
-        if done.returncode and _FORBIDDEN.search(done.stderr):
-            raise Forbidden(last_error(done.stderr))
-        if done.returncode:
-            raise ClusterError(last_error(done.stderr))
-        return done.stdout
+
+        if not result.returncode:
+            return result.stdout
+        message = summarize_kubectl_error(result.stderr)
+        if _NO_SUCH_KIND in result.stderr:
+            raise NoSuchKind(message)
+        if _FORBIDDEN.search(result.stderr):
+            raise Forbidden(message)
+        raise ClusterError(message)
 
     # Objects
 
     @cached_property
     def namespace(self) -> str:
-        of_context = ("config", "view", "--minify", "-o=jsonpath={..namespace}")
-        return self._namespace or self.kubectl(*of_context) or res.DEFAULT_NAMESPACE
+        """The namespace that the user has given, or else that of kubectl's context, or else `default`."""
+        print_context_namespace = ("config", "view", "--minify", "-o=jsonpath={..namespace}")
+        return self._namespace or self.kubectl(*print_context_namespace) or res.DEFAULT_NAMESPACE
 
     def items(self, *arguments: str) -> list[dict[str, Any]]:
+        """Run `kubectl get` with these arguments, and return the objects as JSON. They are not cached."""
         return list(json.loads(self.kubectl("get", *arguments, "-o=json"))["items"])
 
     def read(self, namespace: str = "") -> None:
@@ -114,23 +122,33 @@ class Cluster:
 
         AllocationClaims, AllocationLeases and kinds whose CRD is optional are left out.
         """
-        if namespace not in self._read and "*" not in self._read:
-            kinds = (k for k in res.ALWAYS_SERVED if k.namespaced == bool(namespace) and k not in _NUMEROUS)
-            self._put(self.items(",".join(map(full_name, kinds)), f"--namespace={namespace}"))
-            self._read.add(namespace)
+        if namespace in self._read_namespaces or _ALL_NAMESPACES in self._read_namespaces:
+            return
+        is_namespaced = bool(namespace)
+        kinds = [
+            kind
+            for kind in res.ALWAYS_SERVED
+            if kind.namespaced == is_namespaced and kind not in _NUMEROUS_KINDS
+        ]
+        self._cache_items(self.items(",".join(map(kubectl_resource_name, kinds)), f"--namespace={namespace}"))
+        self._read_namespaces.add(namespace)
 
     def read_all(self) -> None:
+        """Replace the cache with the current objects of all namespaces, of the kinds that juneau uses."""
         self.objects = Objects()
-        self._read = {"*"}
-        self._put(self.items(",".join(map(full_name, res.ALWAYS_SERVED)), "--all-namespaces"))
+        self._read_namespaces = {_ALL_NAMESPACES}
+        self._cache_items(
+            self.items(",".join(map(kubectl_resource_name, res.ALWAYS_SERVED)), "--all-namespaces")
+        )
 
     def read_optional(self, kind: type[Resource]) -> None:
         """Read all objects of a kind that another project defines, such as ClusterNetworkPolicy, into the
         cache. Raise NoSuchKind if its CRD is missing.
         """
-        self._put(self.items(full_name(kind)))
+        self._cache_items(self.items(kubectl_resource_name(kind)))
 
-    def _put(self, items: Iterable[dict[str, Any]]) -> None:
+    def _cache_items(self, items: Iterable[dict[str, Any]]) -> None:
+        """Parse objects from JSON and add them to the cache. An invalid object is skipped with a warning."""
         for item in items:
             try:
                 self.objects.put(read(res.BY_KIND[item["kind"]], item))
@@ -138,8 +156,11 @@ class Cluster:
                 print(f"warning: {error}", file=sys.stderr)
 
     def all(self, kind: type[R], namespace: str = "") -> list[R]:
+        """Return a namespace's objects of one kind, or with "" the cluster-scoped ones. Read them if
+        necessary.
+        """
         self.read(namespace)
-        return [each for each in self.objects.all(kind) if each.namespace == namespace]
+        return [resource for resource in self.objects.all(kind) if resource.namespace == namespace]
 
     def get(self, kind: type[R], name: str, namespace: str = "") -> R | None:
         self.read(namespace)
@@ -149,25 +170,27 @@ class Cluster:
         """Return the object that a user names as NAME or NAMESPACE/NAME. Raise ClusterError if it does not
         exist.
         """
-        written, _, name = text.rpartition("/")
-        place = (written or self.namespace) if kind.namespaced else ""
+        written_namespace, _, name = text.rpartition("/")
+        namespace = (written_namespace or self.namespace) if kind.namespaced else ""
         if kind.optional_versions:  # `read` leaves it out
             self.read_optional(kind)
-        found = self.get(kind, name, place)
-        if found:
-            return found
-        if place and self.get(kind, name, self.namespace):
-            meant = f"did you mean {self.namespace}/{name}?"
-            raise ClusterError(f"{Key(kind.__name__, name, place)}: not found ({meant})")
-        hint = did_you_mean(name, [each.name for each in self.all(kind, place)])
-        other = "-n chooses another namespace; " if place else ""
-        raise ClusterError(f"{Key(kind.__name__, name, place)}: not found ({other}{hint})")
+        resource = self.get(kind, name, namespace)
+        if resource:
+            return resource
+
+        # Suggest what the user may have meant: the same name in their own namespace, or else a similar name.
+        key = Key(kind.__name__, name, namespace)
+        if namespace and self.get(kind, name, self.namespace):
+            raise ClusterError(f"{key}: not found (did you mean {self.namespace}/{name}?)")
+        name_hint = did_you_mean(name, [other.name for other in self.all(kind, namespace)])
+        namespace_hint = "-n chooses another namespace; " if namespace else ""
+        raise ClusterError(f"{key}: not found ({namespace_hint}{name_hint})")
 
     def vpc_of(self, pod: Pod) -> str:
         subnet = self.get(res.Subnet, pod.subnet)
         return subnet.spec.vpc if subnet else DEFAULT_VPC
 
-    def selected(self, service: res.Service) -> list[Pod]:
+    def selected_pods(self, service: res.Service) -> list[Pod]:
         return [pod for pod in self.all(Pod, service.namespace) if service.selects(pod)]
 
     # juneau's own Pods
@@ -176,8 +199,11 @@ class Cluster:
         return [pod for pod in self.all(Pod, SYSTEM) if pod.metadata.labels.get("app") == app]
 
     def daemon(self, node: str) -> Pod | None:
-        found = (pod for pod in self.own_pods(DAEMON) if pod.spec.node_name == node)
-        return max(found, key=lambda pod: (pod.is_ready, not pod.is_deleted), default=None)
+        """Return the Pod of juneau's daemon on a node, or None if there is none."""
+        pods = (pod for pod in self.own_pods(DAEMON) if pod.spec.node_name == node)
+
+        # During an upgrade a node has two. Prefer the one that is ready, and then the one that will stay.
+        return max(pods, key=lambda pod: (pod.is_ready, not pod.is_deleted), default=None)
 
     def exec_arguments(self, node: str, *options: str) -> list[str]:
         """Return the arguments of `kubectl exec` for the container of a node's daemon, up to the `--` after
@@ -195,46 +221,51 @@ class Cluster:
         return self.ask_many(node, path, [query])[0]
 
     def ask_many(self, node: str, path: str, queries: Sequence[dict[str, str]]) -> Any:
+        """Like `ask`, but send several queries with one `kubectl exec`, and return the list of responses."""
         return json.loads(
-            self.kubectl(*self.exec_arguments(node), "python3", "-c", _ASK, path, json.dumps(queries))
+            self.kubectl(*self.exec_arguments(node), "python3", "-c", _ASK_SCRIPT, path, json.dumps(queries))
         )
 
 
-def full_name(kind: type[Resource]) -> str:
+def kubectl_resource_name(kind: type[Resource]) -> str:
     """Return the kind's name for kubectl, as PLURAL.GROUP, or just "pods" for a core kind. The API group is
     needed because other projects have a Vpc or Subnet too.
     """
-    return f"{kind.plural}.{paths.api_version(kind).rpartition('/')[0]}".rstrip(".")
+    group, _, _ = paths.api_version(kind).rpartition("/")
+    return f"{kind.plural}.{group}" if group else kind.plural
 
 
-def last_error(printed: str) -> str:
-    """Return a one-line message for kubectl's error output `printed`: a summary of the missing RBAC
+def summarize_kubectl_error(stderr: str) -> str:
+    """Return a one-line message for kubectl's error output `stderr`: a summary of the missing RBAC
     permissions if it names any, or else its last error line.
     """
-    refusals = _FORBIDDEN.findall(printed)
+    refusals = _FORBIDDEN.findall(stderr)
     if refusals:
-        return _missing_permissions(refusals)
-    lines = [line for line in printed.splitlines() if line and not line.startswith("command terminated")]
-    hint = " (is juneau installed in this cluster?)" if _NO_SUCH_KIND in printed else ""
+        return _describe_missing_permissions(refusals)
+
+    # `kubectl exec` ends with "command terminated with exit code N", and the cause is in the line before.
+    lines = [line for line in stderr.splitlines() if line and not line.startswith("command terminated")]
+    hint = " (is juneau installed in this cluster?)" if _NO_SUCH_KIND in stderr else ""
     if not lines:
         return "kubectl exited without output"
     return lines[-1].removeprefix("error: ") + hint
 
 
-def _missing_permissions(refusals: Iterable[tuple[str, str, str]]) -> str:
+def _describe_missing_permissions(refusals: Iterable[tuple[str, str, str]]) -> str:
     """Describe the missing RBAC permissions. Each of `refusals` is a verb, a resource and a namespace."""
-    resources: dict[tuple[str, str], list[str]] = {}
-    for verb, resource, namespace in dict.fromkeys(refusals):
-        resources.setdefault((verb, namespace), []).append(resource)
-    permissions = (
-        f"{verb} {', '.join(names)} in {f'namespace {namespace}' if namespace else 'the whole cluster'}"
-        for (verb, namespace), names in resources.items()
-    )
+    resources_by_verb_and_namespace: dict[tuple[str, str], list[str]] = {}
+    for verb, resource, namespace in dict.fromkeys(refusals):  # without duplicates
+        resources_by_verb_and_namespace.setdefault((verb, namespace), []).append(resource)
+
+    permissions = []
+    for (verb, namespace), resources in resources_by_verb_and_namespace.items():
+        scope = f"namespace {namespace}" if namespace else "the whole cluster"
+        permissions.append(f"{verb} {', '.join(resources)} in {scope}")
     hint = "ask an administrator; the role view in a namespace is enough to describe its Pods and Services"
     return f"you lack the RBAC permission to {' and to '.join(permissions)} ({hint})"
 
 
-def for_each(names: Sequence[str], ask: Callable[[str], T]) -> dict[str, T | ClusterError]:
+def call_in_parallel(names: Sequence[str], ask: Callable[[str], T]) -> dict[str, T | ClusterError]:
     """Call `ask` for the names in parallel. Return each name's result, or the ClusterError that it raised."""
 
     def attempt(name: str) -> T | ClusterError:
@@ -243,5 +274,5 @@ def for_each(names: Sequence[str], ask: Callable[[str], T]) -> dict[str, T | Clu
         except ClusterError as error:
             return error
 
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
+    with ThreadPoolExecutor(_PARALLEL_CALLS) as pool:
         return dict(zip(names, pool.map(attempt, names), strict=True))

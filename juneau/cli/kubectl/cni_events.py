@@ -10,20 +10,22 @@ from juneau.control.api.mutation.address_check import POD_DELETED
 from juneau.control.api.resources import GROUP
 from juneau.node import CNI_BIN_DIR_WRONG, CNI_REMOVED, CNI_UNUSED
 
-_NAMED_PODS: Final = 10
+_MAX_NAMED_PODS: Final = 10
 
 
-def find(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
-    """Return warnings about what is over, and a finding for each node whose daemon is still not ready."""
+def check_cni_events(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
+    """Return warnings about past failures of juneau's CNI plugin, and a finding for each node that has
+    reported such a failure and whose daemon is still not ready.
+    """
     try:
-        of_nodes = _events(cluster, f"reportingComponent={GROUP}/node,involvedObject.kind=Node")
-        of_pods = _events(cluster, f"reason={POD_DELETED}")
+        node_events = _read_events(cluster, f"reportingComponent={GROUP}/node,involvedObject.kind=Node")
+        pod_events = _read_events(cluster, f"reason={POD_DELETED}")
     except Forbidden as error:
         return [(UNSEEN, f"Events about the CNI plugin: {error}")], []
 
     latest_by_node = {
         event["involvedObject"]["name"]: event
-        for event in of_nodes
+        for event in node_events
         if event.get("reason") in (CNI_BIN_DIR_WRONG, CNI_REMOVED, CNI_UNUSED)
     }
     daemons = [pod for pod in cluster.own_pods(DAEMON) if not pod.is_deleted]
@@ -38,15 +40,15 @@ def find(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
         elif event["reason"] == CNI_REMOVED:  # a daemon is ready between removals that are far apart
             facts.append(("warning", text))
 
-    deletions = [event["message"] for event in of_pods if event.get("reason") == POD_DELETED]
-    facts += [("warning", message) for message in deletions[-_NAMED_PODS:]]
-    if len(deletions) > _NAMED_PODS:
+    deletions = [event["message"] for event in pod_events if event.get("reason") == POD_DELETED]
+    facts += [("warning", message) for message in deletions[-_MAX_NAMED_PODS:]]
+    if len(deletions) > _MAX_NAMED_PODS:
         command = f"kubectl get events -A --field-selector=reason={POD_DELETED}"
         facts.append(("warning", f"{len(deletions)} Pods were deleted in all (see {command})"))
     return facts, findings
 
 
-def _events(cluster: Cluster, selector: str) -> list[dict[str, Any]]:
+def _read_events(cluster: Cluster, selector: str) -> list[dict[str, Any]]:
     """Return the selected Events that have a message, the oldest first."""
     events = cluster.items("events", "--all-namespaces", f"--field-selector={selector}")
     events.sort(key=lambda event: event.get("eventTime") or "")

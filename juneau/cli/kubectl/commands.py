@@ -29,17 +29,17 @@ from juneau.cli.kubectl import (
     system_pod_checks,
     virtual_service_checks,
 )
-from juneau.cli.kubectl import describe as objects
-from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, for_each
-from juneau.cli.kubectl.findings_report import Fact, report
-from juneau.cli.kubectl.sysdump import write
-from juneau.cli.kubectl.trace import Trace, cannot_send
+from juneau.cli.kubectl import describe as object_report
+from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, call_in_parallel
+from juneau.cli.kubectl.findings_report import Fact, print_report
+from juneau.cli.kubectl.sysdump import write_sysdump
+from juneau.cli.kubectl.trace import Trace, check_can_send
 from juneau.cli.terminal_output import FAILED, USAGE, Format, OutputOption, emit_json, fail
 from juneau.control.api.discovery.kind_names import UnknownKind, find_kind
 from juneau.control.api.resources import NATGateway, Node, Pod, Service, Subnet, Vpc
 from juneau.control.ipam_audit import open_vpcs
 
-_FOR_KUBECTL: Final = ("kubeconfig", "context", "as")
+_KUBECTL_OPTIONS: Final = ("kubeconfig", "context", "as")
 _HELP: Final = """Find out why the network of a Pod does not work.
 
 \b
@@ -75,13 +75,13 @@ def run() -> None:
     """Run the plugin. kubectl's own options are parsed first, because they may be anywhere on the line."""
     parser = argparse.ArgumentParser("kubectl juneau", add_help=False, allow_abbrev=False)
     parser.add_argument("-n", "--namespace", default="")
-    for name in _FOR_KUBECTL:
+    for name in _KUBECTL_OPTIONS:
         parser.add_argument(f"--{name}")
-    given, rest = parser.parse_known_args()
-    values = vars(given)
-    options = [f"--{name}={values[name]}" for name in _FOR_KUBECTL if values[name]]
+    parsed, other_arguments = parser.parse_known_args()
+    values = vars(parsed)
+    kubectl_options = [f"--{name}={values[name]}" for name in _KUBECTL_OPTIONS if values[name]]
     try:
-        app(rest, prog_name=parser.prog, obj=Cluster(options, given.namespace))
+        app(other_arguments, prog_name=parser.prog, obj=Cluster(kubectl_options, parsed.namespace))
     except ClusterError as error:
         sys.exit(f"error: {error}")
 
@@ -98,24 +98,30 @@ def describe(
     For Pods and Services, the role view in their namespace is enough.
     """
     cluster: Cluster = context.obj
-    if not name:
+    if not name:  # the user may have written KIND/NAME
         kind, _, name = kind.partition("/")
     if not name:
         fail(f"describe {kind}: give a kind and a name (kubectl juneau audit checks all objects)", USAGE)
+
     try:
-        wanted = find_kind(kind)
+        resource_class = find_kind(kind)
     except UnknownKind as error:
         fail(str(error), USAGE)
     try:
-        found = cluster.find(wanted, name)
-        holders = egress_holders.of_object(cluster, found)
-        facts = [*objects.facts(cluster, found), *holders.facts, *objects.notes(cluster)]
-        problems = [*objects.problems(cluster, found), *holders.findings]
+        resource = cluster.find(resource_class, name)
+        holders = egress_holders.find_holders_for_object(cluster, resource)
+        facts = [
+            *object_report.object_facts(cluster, resource),
+            *holders.facts,
+            *object_report.control_plane_notes(cluster),
+        ]
+        problems = [*object_report.find_problems(cluster, resource), *holders.findings]
     except Forbidden:
-        if wanted not in describe_as_tenant.KINDS:
+        # A tenant may read only its namespace, so run the checks that need no more than that.
+        if resource_class not in describe_as_tenant.KINDS:
             raise
-        facts, problems = describe_as_tenant.describe_readable(cluster, wanted, name)
-    report(facts, problems, output)
+        facts, problems = describe_as_tenant.describe_readable(cluster, resource_class, name)
+    print_report(facts, problems, output)
 
 
 @app.command()
@@ -148,9 +154,9 @@ def trace(
     cluster: Cluster = context.obj
     if "://" in target:
         fail(f"--to {target}: write the host and the port, such as web:80, instead of a URL", USAGE)
-    path = Trace(cluster, source, node, router)
-    found = path.to(target)
-    report([*path.facts, *objects.notes(cluster)], found, output)
+    packet_trace = Trace(cluster, source, node, router)
+    findings = packet_trace.to(target)
+    print_report([*packet_trace.facts, *object_report.control_plane_notes(cluster)], findings, output)
 
 
 @dns.command()
@@ -163,15 +169,16 @@ def query(
 ) -> None:
     """Resolve a name as a Pod does, or say why that fails."""
     cluster: Cluster = context.obj
-    number = type_number(record_type)
+    qtype = type_number(record_type)
     client = cluster.find(Pod, pod)
-    facts = [("from", f"{client}, {objects.place(cluster, client)}")]
-    found = cannot_send(cluster, client) or list(pod_checks.other_server(cluster, client))
-    if not found:
-        answer = dns_query.resolve(cluster, client, name, number)
+    facts = [("from", f"{client}, {object_report.pod_location(cluster, client)}")]
+    findings = check_can_send(cluster, client) or list(pod_checks.check_dns_server(cluster, client))
+    if not findings:
+        answer = dns_query.resolve(cluster, client, name, qtype)
         facts += answer.facts()
-        found = [] if answer.has(number) else dns_query.why_not(cluster, client, answer)
-    report(facts, found, output)
+        if not answer.has_record_of_type(qtype):
+            findings = dns_query.explain_missing_records(cluster, client, answer)
+    print_report(facts, findings, output)
 
 
 @app.command()
@@ -191,28 +198,42 @@ def audit(
     cluster: Cluster = context.obj
     if nodes and no_nodes:
         fail("--node and --no-nodes exclude each other", USAGE)
-    cni_facts, found = objects.audit_with_cni(cluster)
-    compared: list[Fact] = []
+
+    cni_facts, findings = object_report.audit_with_cni(cluster)
+
+    # The checks that ask the nodes' daemons.
+    node_facts: list[Fact] = []
     if not no_nodes:
-        compared, differences = node_comparison.compare(cluster, _chosen(cluster, nodes))
-        found += differences
+        node_facts, differences = node_comparison.compare_nodes(cluster, _chosen_node_names(cluster, nodes))
+        findings += differences
     if not no_nodes and not nodes:  # only all nodes together can tell
-        holders = egress_holders.find(cluster, egress_holders.addresses_of(cluster.all(NATGateway)))
-        compared += holders.facts
-        found += holders.findings
-    encryption = encryption_checks.check(cluster, [] if no_nodes else _chosen(cluster, nodes))
-    compared += encryption.facts
-    found += encryption.findings
-    counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
-    notes = (("note", text) for text in open_vpcs(cluster.objects))
-    facts = [("checked", ", ".join(counts)), *compared, *virtual_service_checks.versions(cluster), *notes]
+        holders = egress_holders.find_holders(
+            cluster, egress_holders.egress_addresses_of(cluster.all(NATGateway))
+        )
+        node_facts += holders.facts
+        findings += holders.findings
+    encryption = encryption_checks.check_encryption(
+        cluster, [] if no_nodes else _chosen_node_names(cluster, nodes)
+    )
+    node_facts += encryption.facts
+    findings += encryption.findings
+
+    # Notes and warnings, which do not count as problems.
+    object_counts = (f"{len(cluster.objects.all(kind))} {kind.plural}" for kind in (Node, Vpc, Subnet, Pod))
+    open_vpc_notes = (("note", text) for text in open_vpcs(cluster.objects))
+    facts = [
+        ("checked", ", ".join(object_counts)),
+        *node_facts,
+        *virtual_service_checks.versions(cluster),
+        *open_vpc_notes,
+    ]
     facts += cni_facts
-    facts += package_confinement.warnings(cluster)
-    facts += preflight_events.warnings(cluster)
-    facts += api_server_backends.notes(cluster, cluster.objects.all(Service))
-    facts += objects.almost_full(cluster)
-    facts += encryption_warning.warnings(cluster, encryption.required_on)
-    report(facts, found, output)
+    facts += package_confinement.confinement_warnings(cluster)
+    facts += preflight_events.init_image_warnings(cluster)
+    facts += api_server_backends.reachability_notes(cluster, cluster.objects.all(Service))
+    facts += object_report.almost_full_warnings(cluster)
+    facts += encryption_warning.unencrypted_overlay_warnings(cluster, encryption.required_on)
+    print_report(facts, findings, output)
 
 
 @app.command()
@@ -228,8 +249,8 @@ def sysdump(
     file = file or Path(time.strftime("juneau-sysdump-%Y%m%d-%H%M%S.zip"))
     cluster.read(SYSTEM)  # create no file if the cluster is unreachable
     try:
-        with open(file, "xb", opener=partial(os.open, mode=0o600)) as opened:
-            errors = write(cluster, opened)
+        with open(file, "xb", opener=partial(os.open, mode=0o600)) as archive:
+            errors = write_sysdump(cluster, archive)
     except OSError as error:
         fail(f"write {file}: {error.strerror} (name another file)", FAILED)
     for text in errors:
@@ -243,7 +264,7 @@ def sysdump(
 @app.command()
 def services(context: typer.Context, nodes: Nodes = None, output: OutputOption = Format.table) -> None:
     """List DNS and the other services of each node, with their state in each Subnet."""
-    _on_nodes(context.obj, nodes, output, "services")
+    _run_on_nodes(context.obj, nodes, output, "services")
 
 
 @app.command()
@@ -254,7 +275,7 @@ def flows(
     output: OutputOption = Format.table,
 ) -> None:
     """List flows to DNS and other services, or to a VpcEndpoint."""
-    _on_nodes(context.obj, nodes, output, "flows", f"--endpoint={endpoint}")
+    _run_on_nodes(context.obj, nodes, output, "flows", f"--endpoint={endpoint}")
 
 
 @app.command()
@@ -265,7 +286,7 @@ def drops(
     output: OutputOption = Format.table,
 ) -> None:
     """Show the dropped packets of each node by reason."""
-    _on_nodes(context.obj, nodes, output, "drops", *(["--all"] if everything else []))
+    _run_on_nodes(context.obj, nodes, output, "drops", *(["--all"] if everything else []))
 
 
 @app.command()
@@ -276,7 +297,7 @@ def denials(
     output: OutputOption = Format.table,
 ) -> None:
     """List what NetworkPolicies have denied on each node, the latest first."""
-    _on_nodes(context.obj, nodes, output, "denials", f"--vpc={vpc}")
+    _run_on_nodes(context.obj, nodes, output, "denials", f"--vpc={vpc}")
 
 
 @dns.command()
@@ -288,7 +309,7 @@ def cache(
     output: OutputOption = Format.table,
 ) -> None:
     """List cached replies, and the servers that do not reply."""
-    _on_nodes(context.obj, nodes, output, "dns", "cache", f"--vpc={vpc}", *(["--flush"] if flush else []))
+    _run_on_nodes(context.obj, nodes, output, "dns", "cache", f"--vpc={vpc}", *(["--flush"] if flush else []))
 
 
 @dns.command()
@@ -296,31 +317,36 @@ def log(
     context: typer.Context, vpc: VpcOption = "", nodes: Nodes = None, output: OutputOption = Format.table
 ) -> None:
     """Print the latest queries of Vpcs that have a query log."""
-    _on_nodes(context.obj, nodes, output, "dns", "log", f"--vpc={vpc}")
+    _run_on_nodes(context.obj, nodes, output, "dns", "log", f"--vpc={vpc}")
 
 
-def _chosen(cluster: Cluster, nodes: list[str] | None) -> list[str]:
-    found = [cluster.find(Node, name) for name in nodes] if nodes else cluster.all(Node)
-    return [node.name for node in found]
+def _chosen_node_names(cluster: Cluster, nodes: list[str] | None) -> list[str]:
+    """Return the names in `nodes`, or those of all nodes if there are none. Raise ClusterError for an unknown
+    one.
+    """
+    chosen = [cluster.find(Node, name) for name in nodes] if nodes else cluster.all(Node)
+    return [node.name for node in chosen]
 
 
-def _on_nodes(cluster: Cluster, nodes: list[str] | None, output: Format, *command: str) -> None:
+def _run_on_nodes(cluster: Cluster, nodes: list[str] | None, output: Format, *command: str) -> None:
     """Run `juneau COMMAND` on these nodes, or on all, and print the outputs. Exit with 1 if a node fails."""
-    chosen = _chosen(cluster, nodes)
-    cluster.read(SYSTEM)
-    found = for_each(
-        chosen,
+    node_names = _chosen_node_names(cluster, nodes)
+    cluster.read(SYSTEM)  # once, before the parallel calls need the daemons' Pods
+    results = call_in_parallel(
+        node_names,
         lambda node: cluster.kubectl(*cluster.exec_arguments(node), "juneau", *command, f"--output={output}"),
     )
-    answers = {node: text for node, text in found.items() if isinstance(text, str)}
+    outputs = {node: text for node, text in results.items() if isinstance(text, str)}
     if output is Format.json:
-        emit_json({node: json.loads(text) for node, text in answers.items()})
+        emit_json({node: json.loads(text) for node, text in outputs.items()})
     else:
-        print("\n".join(f"node {node}\n{text}" for node, text in answers.items()), end="", flush=True)
-    errors = [
-        next((each.cause for each in system_pod_checks.daemon(cluster, node)), f"node {node}: {error}")
-        for node, error in found.items()
-        if node not in answers
-    ]
+        print("\n".join(f"node {node}\n{text}" for node, text in outputs.items()), end="", flush=True)
+
+    errors = []
+    for node, result in results.items():
+        if isinstance(result, ClusterError):
+            # A daemon that is not ready explains more than the error of `kubectl exec`.
+            daemon_problem = next(system_pod_checks.check_daemon(cluster, node), None)
+            errors.append(daemon_problem.cause if daemon_problem else f"node {node}: {result}")
     if errors:
         fail("\n".join(errors), FAILED)

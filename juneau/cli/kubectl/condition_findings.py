@@ -15,33 +15,34 @@ from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 from juneau.control.api.resources.routing_and_peering import ResolvedRoute, ResolvedTransitRoute
 from juneau.control.api.resources.unknown_values import UNKNOWN_TYPE
 
-_MOST_STEPS: Final = 5
+_MAX_FOLLOWED_OBJECTS: Final = 5
 
 AnyTable: TypeAlias = res.RouteTable | res.TransitGatewayRouteTable
 AnyRoute: TypeAlias = ResolvedRoute | ResolvedTransitRoute
 
 
-def not_ready(cluster: Cluster, resource: Resource, what: str = "") -> Iterator[Finding]:
+def check_ready(cluster: Cluster, resource: Resource, symptom: str = "") -> Iterator[Finding]:
     """Yield a finding that says why an object is not ready, or nothing if it is ready.
 
-    The finding's text begins with the symptom `what`, by default "OBJECT is not ready". If the Ready
+    The finding's text begins with `symptom`, by default "OBJECT is not ready". If the Ready
     condition is missing or outdated, there is a finding only if no controller is ready to update it.
     """
-    what = what or f"{resource} is not ready"
-    ready = _ready(resource)
+    symptom = symptom or f"{resource} is not ready"
+    ready = _ready_condition(resource)
     if ready is None or is_outdated(resource):  # an older report may not be true any more
-        yield from system_pod_checks.waits_for_controller(
+        yield from system_pod_checks.check_controller(
             cluster, f"the latest change of {resource} has no effect"
         )
     elif ready.reason == "ReconcileFailed":  # its message is that of any error
-        yield Finding(f"{what}: {ready.message}", system_pod_checks.CONTROLLER_LOG)
+        yield Finding(f"{symptom}: {ready.message}", system_pod_checks.CONTROLLER_LOG)
     elif ready.status != "True":
-        yield followed(cluster, from_message(what, ready.message or ready.reason), _awaited(resource, ready))
+        finding = finding_from_message(symptom, ready.message or ready.reason)
+        yield with_root_cause(cluster, finding, _key_awaited_by(resource, ready))
 
 
-def deleted_in_use(resource: Resource) -> Iterator[Finding]:
+def check_deleted_in_use(resource: Resource) -> Iterator[Finding]:
     """Yield a finding if an object is being deleted, but stays ready for as long as other objects use it."""
-    ready = _ready(resource)
+    ready = _ready_condition(resource)
     if ready and (ready.status, ready.reason) == ("True", DELETING):
         advice = "delete its users too; a deletion cannot be undone, so apply it again once it is gone"
         yield Finding(f"{resource} is being deleted, and {ready.message}", advice)
@@ -53,41 +54,41 @@ def is_outdated(resource: Resource) -> bool:
     A terminating object never counts as outdated: deletion increments the generation, but controllers may not
     observe that.
     """
-    ready = _ready(resource)
+    ready = _ready_condition(resource)
     is_older = ready is not None and ready.observed_generation < resource.metadata.generation
     return is_older and not resource.is_deleted
 
 
-def from_message(what: str, message: str) -> Finding:
-    """Return a finding for the symptom `what` from a controller's message of the form "cause: advice"."""
+def finding_from_message(symptom: str, message: str) -> Finding:
+    """Return a finding for `symptom` from a controller's message of the form "cause: advice"."""
     cause, _, advice = message.partition(": ")
-    return Finding(f"{what}: {cause}", advice)
+    return Finding(f"{symptom}: {cause}", advice)
 
 
-def of_service(service: res.Service, problem: res.CoreCondition) -> Finding:
+def service_finding(service: res.Service, problem: res.CoreCondition) -> Finding:
     """Return a finding for a condition that reports a problem of the Service."""
     text = problem.message
     if problem.reason == "AddressNotAllowed":  # this message has the form "what happens: cause: what to do"
         text = text.replace(": ", ", because ", 1)
-    return from_message(str(service), text)
+    return finding_from_message(str(service), text)
 
 
-def not_allowed(interface: res.NetworkInterface, what: str) -> Iterator[Finding]:
-    """Yield a finding for the symptom `what` if the Pod with this `interface` is in a Subnet that its
+def check_namespace_allowed(interface: res.NetworkInterface, symptom: str) -> Iterator[Finding]:
+    """Yield a finding for `symptom` if the Pod with this `interface` is in a Subnet that its
     namespace may not use any more.
     """
-    allowed = interface.status.condition(NAMESPACE_ALLOWED)
-    if allowed and allowed.status == "False":
-        yield from_message(what, allowed.message)
+    condition = interface.status.condition(NAMESPACE_ALLOWED)
+    if condition and condition.status == "False":
+        yield finding_from_message(symptom, condition.message)
 
 
-def of_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Finding:
+def route_finding(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Finding:
     """Return why a route of the table's status drops packets."""
-    what = f"{table} drops packets to {route.dst}"
-    return followed(cluster, from_message(what, route.message), awaited_by_route(cluster, table, route))
+    finding = finding_from_message(f"{table} drops packets to {route.dst}", route.message)
+    return with_root_cause(cluster, finding, key_awaited_by_route(cluster, table, route))
 
 
-def drops_on_request(table: AnyTable, route: AnyRoute) -> bool:
+def is_intended_blackhole(table: AnyTable, route: AnyRoute) -> bool:
     """Return whether a route drops packets on purpose: the table's spec declares it as a blackhole.
 
     If the spec has several routes to the destination, the first one counts.
@@ -95,16 +96,19 @@ def drops_on_request(table: AnyTable, route: AnyRoute) -> bool:
     if isinstance(route, ResolvedRoute):
         return route.via.type == "blackhole" and route.reason != UNKNOWN_TYPE
     assert isinstance(table, res.TransitGatewayRouteTable)
-    return next((not each.attachment for each in table.spec.routes if each.dst == route.dst), False)
+    for declared in table.spec.routes:
+        if declared.dst == route.dst:
+            return not declared.attachment  # a transit route without an attachment is a blackhole
+    return False
 
 
-def awaited_by_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Key | None:
+def key_awaited_by_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Key | None:
     """Return the key of the object that a dropping route waits for, such as a NATGateway that is not ready,
     or None if it waits for none.
     """
     match route.reason, route, table:
-        case "", _, _:
-            return legacy_reason_codes.awaited_by_route(route.message)
+        case "", _, _:  # a controller of the 0.1.0 releases wrote no reason
+            return legacy_reason_codes.parse_awaited_key(route.message)
         case "SubnetNotReady", ResolvedRoute(subnet=name), _:
             return Key("Subnet", name)
         case "VpcPeeringNotReady", ResolvedRoute(via=via), _:
@@ -114,13 +118,14 @@ def awaited_by_route(cluster: Cluster, table: AnyTable, route: AnyRoute) -> Key 
         case "TransitGatewayAttachmentNotReady", ResolvedTransitRoute(attachment=name), _:
             return Key("TransitGatewayAttachment", name)
         case "TransitGatewayAttachmentNotReady", ResolvedRoute(via=via), res.RouteTable(spec=spec):
-            for each in cluster.all(res.TransitGatewayAttachment):
-                if (each.spec.vpc, each.spec.transit_gateway) == (spec.vpc, via.transit_gateway):
-                    return each.key
+            # The route names only the TransitGateway, so look for the Vpc's attachment to it.
+            for attachment in cluster.all(res.TransitGatewayAttachment):
+                if (attachment.spec.vpc, attachment.spec.transit_gateway) == (spec.vpc, via.transit_gateway):
+                    return attachment.key
     return None
 
 
-def _awaited(resource: Resource, ready: res.Condition) -> Key | None:
+def _key_awaited_by(resource: Resource, ready: res.Condition) -> Key | None:
     """Return the key of the object that `resource` waits for according to its Ready condition, such as the
     Vpc of a Subnet, or None if it waits for none.
     """
@@ -136,28 +141,30 @@ def _awaited(resource: Resource, ready: res.Condition) -> Key | None:
     return None
 
 
-def followed(cluster: Cluster, finding: Finding, awaited: Key | None) -> Finding:
+def with_root_cause(cluster: Cluster, finding: Finding, awaited: Key | None) -> Finding:
     """Return `finding`, extended by the cause in the Ready condition of the object `awaited`, if that object
     is not ready.
 
     If it waits for another object, that one's cause is appended too, and so on for at most five objects. The
     advice is replaced by that of the last one.
     """
-    for _ in range(_MOST_STEPS):
+    for _ in range(_MAX_FOLLOWED_OBJECTS):
         if awaited is None:
             break
         try:
-            other = cluster.get(res.BY_KIND[awaited.kind], awaited.name)
+            dependency = cluster.get(res.BY_KIND[awaited.kind], awaited.name)
         except Forbidden:
             return finding._replace(advice=f"ask an administrator about {awaited}")
-        ready = _ready(other) if other and not is_outdated(other) else None
-        if other is None or ready is None or ready.status == "True":
+        if dependency is None or is_outdated(dependency):
+            break  # it has no current condition that could explain more
+        ready = _ready_condition(dependency)
+        if ready is None or ready.status == "True":
             break
-        finding = from_message(finding.cause, ready.message or ready.reason)
-        awaited = _awaited(other, ready)
+        finding = finding_from_message(finding.cause, ready.message or ready.reason)
+        awaited = _key_awaited_by(dependency, ready)
     return finding
 
 
-def _ready(resource: Resource) -> res.Condition | None:
+def _ready_condition(resource: Resource) -> res.Condition | None:
     status = getattr(resource, "status", None)
     return status.condition("Ready") if isinstance(status, res.Status) else None

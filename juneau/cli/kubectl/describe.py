@@ -22,7 +22,7 @@ from juneau.cli.kubectl import (
 )
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.cli.kubectl.findings_report import Fact, Finding
-from juneau.cli.kubectl.pod_status_summary import state
+from juneau.cli.kubectl.pod_status_summary import summarize_pod_state
 from juneau.control import ipam_audit as allocation
 from juneau.control.api import generated_names
 from juneau.control.api import resources as res
@@ -41,13 +41,13 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.netpol.semantics import Direction
 from juneau.model.tenant_trust import TRUSTING
 
-_AUDITED: Final[tuple[type[Resource], ...]] = (
+_AUDITED_KINDS: Final[tuple[type[Resource], ...]] = (
     res.Node,
     *res.USER_KINDS,
     res.AllocationPool,
     res.ServiceNATAttachment,
 )
-_FIRST: Final = (
+_FIRST_VPC_KINDS: Final = (
     Subnet,
     res.RouteTable,
     VpcEndpoint,
@@ -55,96 +55,105 @@ _FIRST: Final = (
     res.VpcPeering,
     res.TransitGatewayAttachment,
 )
-_REFERRING: Final = [r.kind for r in REFERENCES if r.target is Vpc and issubclass(r.kind, res.CustomResource)]
-_OF_VPC: Final[tuple[type[Resource], ...]] = tuple(dict.fromkeys((*_FIRST, *_REFERRING)))
+_KINDS_REFERRING_TO_VPC: Final = [
+    r.kind for r in REFERENCES if r.target is Vpc and issubclass(r.kind, res.CustomResource)
+]
+_VPC_DEPENDENT_KINDS: Final[tuple[type[Resource], ...]] = tuple(
+    dict.fromkeys((*_FIRST_VPC_KINDS, *_KINDS_REFERRING_TO_VPC))
+)
 """The kinds whose problems are also their Vpc's, in the order of the report."""
 
 
-def facts(cluster: Cluster, resource: Resource) -> Iterator[Fact]:
+def object_facts(cluster: Cluster, resource: Resource) -> Iterator[Fact]:
     cluster.read()
-    for section in sections(cluster, resource):
+    for section in fact_sections(cluster, resource):
         yield from section
 
 
-def sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
+def fact_sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fact]]:
     """Yield an object's report lines in lazily evaluated groups, so that a missing RBAC permission cuts short
     only the group that needs it.
     """
     yield [(resource.kind.lower(), f"{resource.namespace}/{resource.name}".lstrip("/"))]
     match resource:
         case Pod():
-            yield _pod(cluster, resource)
-            yield bandwidth_report.of_pod(resource)
-            yield of_pod(cluster, resource)
-            yield pod_denial_events.of_pod(cluster, resource)
-            yield _pod_routes(cluster, resource)
-            yield _pod_caller_range(cluster, resource)
-            yield routed_subnet_report.of_pod(cluster, resource)
-            yield router_report.of_pod(cluster, resource)
+            yield _pod_facts(cluster, resource)
+            yield bandwidth_report.pod_facts(resource)
+            yield _pod_isolation_facts(cluster, resource)
+            yield pod_denial_events.denial_facts(cluster, resource)
+            yield _pod_route_facts(cluster, resource)
+            yield _pod_caller_range_facts(cluster, resource)
+            yield routed_subnet_report.pod_facts(cluster, resource)
+            yield router_report.pod_facts(cluster, resource)
         case res.NetworkPolicy():
-            yield of_policy(cluster, resource)
+            yield _policy_facts(cluster, resource)
         case Service():
-            yield _service(resource)
-            yield service_exposure.facts(resource)
-            yield _callers(cluster, resource)
-            yield service_exposure.client_addresses(cluster, resource)
-            yield service_exposure.isolation(cluster, resource)
-            yield _selected(cluster, resource)
-            yield router_report.of_service(cluster, resource)
-            yield api_server_backends.notes(cluster, [resource])
+            yield _service_facts(resource)
+            yield service_exposure.exposure_facts(resource)
+            yield _caller_facts(cluster, resource)
+            yield service_exposure.client_address_facts(cluster, resource)
+            yield service_exposure.isolation_facts(cluster, resource)
+            yield _selected_pod_facts(cluster, resource)
+            yield router_report.service_facts(cluster, resource)
+            yield api_server_backends.reachability_notes(cluster, [resource])
         case Subnet():
-            yield _subnet(cluster, resource)
-            yield routed_subnet_report.of_subnet(cluster, resource)
+            yield _subnet_facts(cluster, resource)
+            yield routed_subnet_report.subnet_facts(cluster, resource)
         case Vpc():
-            yield _vpc(cluster, resource)
-            yield bandwidth_report.of_vpc(cluster, resource)
-            yield routed_subnet_report.of_vpc(cluster, resource)
-        case _:
+            yield _vpc_facts(cluster, resource)
+            yield bandwidth_report.vpc_facts(cluster, resource)
+            yield routed_subnet_report.vpc_facts(cluster, resource)
+        case _:  # show the columns of `kubectl get -o wide`, without the name
             header, row = table_rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
     if isinstance(resource, res.RouteTable):
-        yield router_report.of_table(cluster, resource)
+        yield router_report.table_facts(cluster, resource)
     if isinstance(resource, VpcEndpoint):
         yield (("dns name", name) for name in resource.spec.dns_names)
         if resource.spec.serve_cluster_ip:
             yield [("cluster ip", "ordinary Pods and nodes may also use that of the Service, for TCP")]
-        yield _caller_range(cluster, resource.spec.vpc)
+        yield _caller_range_facts(cluster, resource.spec.vpc)
         yield (
-            ("pod address", f"{each.address} for {each.pod}{', freed' if each.freed_at else ''}")
-            for each in resource.status.pod_addresses
+            ("pod address", f"{entry.address} for {entry.pod}{', freed' if entry.freed_at else ''}")
+            for entry in resource.status.pod_addresses
         )
 
 
-def notes(cluster: Cluster) -> Iterator[Fact]:
+def control_plane_notes(cluster: Cluster) -> Iterator[Fact]:
     """Yield a "note" line for the controller, and one for the webhook, if it has no ready Pod. These are only
     notes, because they need not be the cause of the described object's problems.
     """
-    for each in system_pod_checks.control_plane(cluster):
-        yield "note", each.cause
+    for finding in system_pod_checks.check_control_plane(cluster):
+        yield "note", finding.cause
 
 
-def problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
-    found = [
-        finding for each in _with_parts(cluster, resource) for finding in object_checks.check(cluster, each)
+def find_problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
+    """Yield the problems of an object and of the objects that depend on it, for `describe`."""
+    findings = [
+        finding
+        for part in _with_dependents(cluster, resource)
+        for finding in object_checks.check_object(cluster, part)
     ]
-    yield from found
+    yield from findings
+
+    # `check_object` leaves out the following checks, because `audit` runs it for every object.
     if isinstance(resource, Service):
-        yield from api_server_backends.check(cluster, [resource])
+        yield from api_server_backends.check_reachable(cluster, [resource])
     if isinstance(resource, Pod) and not resource.has_ended:
-        if not found:
-            yield from pod_checks.not_started(cluster, resource)
-        yield from pod_checks.name_server(cluster, resource)
-        yield from pod_checks.redirected_probe(cluster, resource)
+        if not findings:
+            yield from pod_checks.check_started(cluster, resource)
+        yield from pod_checks.check_dns_server_unless_opted_out(cluster, resource)
+        yield from pod_checks.check_probe_redirect(cluster, resource)
 
 
 def audit_with_cni(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
     """Return facts about juneau's CNI plugin and Cilium, and their findings with those of `audit`."""
-    of_objects = list(audit(cluster))
-    cni_warnings, of_cni = cni_events.find(cluster)
-    cilium_facts, of_cilium = cilium_settings.find(cluster)
+    object_findings = list(audit(cluster))
+    cni_warnings, cni_findings = cni_events.check_cni_events(cluster)
+    cilium_facts, cilium_findings = cilium_settings.check_cilium(cluster)
 
     # Findings about the plugins come first, because they explain why daemons are not ready.
-    return cilium_facts + cni_warnings, of_cilium + of_cni + of_objects
+    return cilium_facts + cni_warnings, cilium_findings + cni_findings + object_findings
 
 
 def audit(cluster: Cluster) -> Iterator[Finding]:
@@ -154,20 +163,25 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
     if contradictions:  # read again, because a controller may have been between two writes
         cluster.read_all()
         contradictions &= set(allocation.audit(cluster.objects))
-    absent = list(system_pod_checks.control_plane(cluster))
-    yield from absent
-    yield from system_pod_checks.uninstaller(cluster)
+
+    absent_components = list(system_pod_checks.check_control_plane(cluster))
+    yield from absent_components
+    yield from system_pod_checks.check_uninstaller(cluster)
     for text in allocation.service_ranges(cluster.objects):
         yield Finding(text, SERVICE_CIDR_HINT)
     for text in allocation.pod_ranges(cluster.objects):
         yield Finding(text, POD_CIDR_HINT)
-    found = list(_of_objects(cluster))
+
     # Report each problem once, and not again for every object that waits for an absent controller, or for a
     # Pod whose Service has a finding that quotes it.
-    reported = {each.absent_app for each in absent}
-    covered = {each.covers for each in found}
-    yield from (each for each in found if each.absent_app not in reported and each not in covered)
-    yield from api_server_backends.check(cluster, cluster.objects.all(Service))
+    findings = list(_check_all_objects(cluster))
+    absent_apps = {finding.absent_app for finding in absent_components}
+    quoted_findings = {finding.covers for finding in findings}
+    for finding in findings:
+        if finding.absent_app not in absent_apps and finding not in quoted_findings:
+            yield finding
+
+    yield from api_server_backends.check_reachable(cluster, cluster.objects.all(Service))
     for text in sorted(contradictions):
         yield Finding(
             text,
@@ -176,38 +190,42 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
-def almost_full(cluster: Cluster) -> Iterator[Fact]:
+def almost_full_warnings(cluster: Cluster) -> Iterator[Fact]:
     """Yield a warning for each Subnet or Vpc whose addresses are almost used up.
 
     A pool that is full is reported as a problem instead.
     """
     owners: list[Subnet | Vpc] = [*cluster.objects.all(Subnet), *cluster.objects.all(Vpc)]
-    for each in owners:
-        room = each.status.condition(ADDRESSES_AVAILABLE)
-        if room and room.reason == "AlmostFull":
-            yield "warning", f"{each}: {room.message}"
+    for owner in owners:
+        availability = owner.status.condition(ADDRESSES_AVAILABLE)
+        if availability and availability.reason == "AlmostFull":
+            yield "warning", f"{owner}: {availability.message}"
 
 
-def _of_objects(cluster: Cluster) -> Iterator[Finding]:
-    for kind in _AUDITED:
-        for each in cluster.objects.all(kind):
-            if not isinstance(each, Service) or _concerns_vpcs(cluster, each):
-                yield from object_checks.check(cluster, each)
-            if isinstance(each, Pod) and not (each.has_ended or each.is_deleted):
-                yield from pod_checks.name_server(cluster, each)
+def _check_all_objects(cluster: Cluster) -> Iterator[Finding]:
+    """Yield the problems of all objects in the cache. Services that do not concern juneau are skipped."""
+    for kind in _AUDITED_KINDS:
+        for resource in cluster.objects.all(kind):
+            if not isinstance(resource, Service) or _concerns_vpcs(cluster, resource):
+                yield from object_checks.check_object(cluster, resource)
+            if isinstance(resource, Pod) and not (resource.has_ended or resource.is_deleted):
+                yield from pod_checks.check_dns_server_unless_opted_out(cluster, resource)
 
 
 def _concerns_vpcs(cluster: Cluster, service: Service) -> bool:
-    is_marked = any("juneau" in key for key in service.metadata.annotations)
-    is_refused = service.problem is not None and service.problem.reason in service_checks.NOT_ALLOWED
+    """Return whether a Service has to do with juneau: it has one of our annotations, even a misspelt one, or
+    juneau has refused it, or it selects a Pod of a Vpc.
+    """
+    has_our_annotation = any("juneau" in key for key in service.metadata.annotations)
+    is_refused = service.problem is not None and service.problem.reason in service_checks.NOT_ALLOWED_REASONS
     return (
-        is_marked
+        has_our_annotation
         or is_refused
-        or any(cluster.vpc_of(pod) != DEFAULT_VPC for pod in cluster.selected(service))
+        or any(cluster.vpc_of(pod) != DEFAULT_VPC for pod in cluster.selected_pods(service))
     )
 
 
-def _with_parts(cluster: Cluster, resource: Resource) -> Iterator[Resource]:
+def _with_dependents(cluster: Cluster, resource: Resource) -> Iterator[Resource]:
     """Yield the object, and the dependent objects whose problems are reported with it: a Subnet's
     AllocationPool and RouteTable, a Service's VpcEndpoints, a DNSZone's records, and the custom resources
     that refer to a Vpc, each with its own dependents.
@@ -215,66 +233,72 @@ def _with_parts(cluster: Cluster, resource: Resource) -> Iterator[Resource]:
     yield resource
     match resource:
         case Vpc():
-            for kind in _OF_VPC:
-                for part in cluster.objects.referring(kind, resource):
-                    yield from _with_parts(cluster, part)
+            for kind in _VPC_DEPENDENT_KINDS:
+                for dependent in cluster.objects.referring(kind, resource):
+                    yield from _with_dependents(cluster, dependent)
         case Subnet():
-            yield from filter(None, (_pool(cluster, resource), table_of(cluster, resource)))
+            yield from filter(None, (_pool_of(cluster, resource), route_table_of(cluster, resource)))
         case Service():
             yield from cluster.objects.referring(VpcEndpoint, resource)
         case res.DNSZone():
             yield from cluster.objects.referring(res.DNSRecord, resource)
 
 
-def place(cluster: Cluster, pod: Pod) -> str:
+def pod_location(cluster: Cluster, pod: Pod) -> str:
+    """Return a text with the Pod's address, its network and its node."""
     try:
-        network = _network(cluster, pod)
-    except Forbidden:
+        network = _pod_network(cluster, pod)
+    except Forbidden:  # a tenant may not read the Subnet, which names the Vpc
         network = f"for Subnet {pod.subnet}"
     return f"{pod.status.pod_ip or 'no address'} {network}, on {pod.spec.node_name or 'no node'}"
 
 
-def _network(cluster: Cluster, pod: Pod) -> str:
+def _pod_network(cluster: Cluster, pod: Pod) -> str:
+    """Return a phrase for the network that the Pod is in, such as "in Subnet web of Vpc shop"."""
     if pod.spec.host_network:
         return "in the node's network (hostNetwork)"
     vpc = cluster.vpc_of(pod)
     network = "in the cluster network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
-    has_foreign_address = pod.status.pod_ip and list(pod_checks.no_address(cluster, pod))
+    has_foreign_address = pod.status.pod_ip and list(pod_checks.check_address(cluster, pod))
     return f"of another network, not {network}" if has_foreign_address else network
 
 
-def _pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
-    yield "state", state(pod)
-    yield "address", place(cluster, pod)
+def _pod_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+    yield "state", summarize_pod_state(pod)
+    yield "address", pod_location(cluster, pod)
     yield "dns", ", ".join(pod.spec.dns_config.nameservers) or f"dnsPolicy: {pod.spec.dns_policy}"
+    original_ports = pod_checks.original_probe_ports(pod)
     yield (
         "probe ports",
-        ", ".join(f"{probe} stands for {own}" for probe, own in pod_checks.original_ports(pod).items()),
+        ", ".join(f"{probe} stands for {original}" for probe, original in original_ports.items()),
     )
+
     for service in cluster.all(Service, pod.namespace):
         if service.selects(pod):
+            # A Service uses only those of its selected Pods that are in its own Vpc.
             label = "backend of" if service.vpc == cluster.vpc_of(pod) else "selected by"
             yield label, f"{service} of Vpc {service.vpc}"
 
 
-def _caller_range(cluster: Cluster, name: str) -> Iterator[Fact]:
-    vpc = cluster.get(Vpc, name)
+def _caller_range_facts(cluster: Cluster, vpc_name: str) -> Iterator[Fact]:
+    vpc = cluster.get(Vpc, vpc_name)
     for cidr in vpc.status.caller_ranges if vpc else ():
         yield "caller range", f"{cidr}: the source for Services that use caller addresses"
 
 
-def _pod_caller_range(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
-    """Look the Vpc up only when the lines are read, because RBAC may forbid it."""
+def _pod_caller_range_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+    """Yield report lines with the caller ranges of the Pod's Vpc."""
+    # RBAC may forbid this lookup. In a generator, it fails only when the caller reads the lines.
     vpc = cluster.vpc_of(pod)
-    yield from _caller_range(cluster, vpc)
+    yield from _caller_range_facts(cluster, vpc)
 
 
-def _pod_routes(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+def _pod_route_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     if cluster.vpc_of(pod) != DEFAULT_VPC:
-        yield from _routes(cluster, cluster.find(Subnet, pod.subnet))
+        yield from _route_facts(cluster, cluster.find(Subnet, pod.subnet))
 
 
-def _service(service: Service) -> Iterator[Fact]:
+def _service_facts(service: Service) -> Iterator[Fact]:
     yield "vpc", service.vpc
     yield "type", service.spec.type
     yield "address", service.spec.external_name or service.spec.cluster_ip
@@ -285,32 +309,36 @@ def _service(service: Service) -> Iterator[Fact]:
             yield "node port", f"{port.node_port}/{port.protocol.lower()} for port {port.port}"
 
 
-def _callers(cluster: Cluster, service: Service) -> Iterator[Fact]:
+def _caller_facts(cluster: Cluster, service: Service) -> Iterator[Fact]:
+    """Yield a report line with the Vpcs that may call the Service, and one for each VpcEndpoint that leads to
+    it.
+    """
     for kind in (Vpc, Subnet, VpcEndpoint):
         cluster.all(kind)  # loads them: a kind that was not read would look empty
-    found = service_of(service)
-    if found and not check_service_access(cluster.objects, service, TRUSTING):
+
+    model_service = service_of(service)
+    if model_service and not check_service_access(cluster.objects, service, TRUSTING):  # nothing refuses it
         vpcs = {vpc.name: vpc for vpc in map(vpc_of, cluster.all(Vpc)) if vpc}
-        callers = sorted(vpc.name for vpc in policy.callers_of(found, vpcs))
+        callers = sorted(vpc.name for vpc in policy.callers_of(model_service, vpcs))
         yield "open to", f"Vpc {', '.join(callers)}" if callers else "no Vpc"
-    yield from map(_endpoint, cluster.objects.referring(VpcEndpoint, service))
+    yield from map(_endpoint_fact, cluster.objects.referring(VpcEndpoint, service))
 
 
-def _selected(cluster: Cluster, service: Service) -> Iterator[Fact]:
-    yield "selector", service_checks.pairs(service.spec.selector)
-    for pod in cluster.selected(service):
-        yield "pod", f"{pod.name}, {place(cluster, pod)}: {state(pod)}"
+def _selected_pod_facts(cluster: Cluster, service: Service) -> Iterator[Fact]:
+    yield "selector", service_checks.format_labels(service.spec.selector)
+    for pod in cluster.selected_pods(service):
+        yield "pod", f"{pod.name}, {pod_location(cluster, pod)}: {summarize_pod_state(pod)}"
 
 
-def _subnet(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
+def _subnet_facts(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
     yield "vpc", subnet.spec.vpc
-    yield "addresses", _addresses(cluster, subnet)
+    yield "addresses", _format_address_usage(cluster, subnet)
     yield "gateway", subnet.status.gateway
-    yield "reserved", ", ".join(f"{each.address} for {each.name}" for each in subnet.status.services)
-    yield from _routes(cluster, subnet)
+    yield "reserved", ", ".join(f"{service.address} for {service.name}" for service in subnet.status.services)
+    yield from _route_facts(cluster, subnet)
 
 
-def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
+def _vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
     objects = cluster.objects
     spec = vpc.spec
     yield "internal", "yes: Pods may call its Services" if policy.has_service_routing(spec) else "no"
@@ -325,27 +353,29 @@ def _vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
         yield "provider", "its Services may use caller addresses"
     yield "caller range", ", ".join(map(str, vpc.status.caller_ranges))
     yield "storage key", storage_keys.recorded_key(vpc)
+
+    # The objects that belong to the Vpc.
     for subnet in objects.referring(Subnet, vpc):
-        yield "subnet", f"{subnet.name}, {_addresses(cluster, subnet)}"
+        yield "subnet", f"{subnet.name}, {_format_address_usage(cluster, subnet)}"
     yield "endpoint pool", ", ".join(map(str, spec.endpoint_pool.cidrs if spec.endpoint_pool else ()))
-    yield from map(_endpoint, objects.referring(VpcEndpoint, vpc))
+    yield from map(_endpoint_fact, objects.referring(VpcEndpoint, vpc))
     for peering in objects.referring(res.VpcPeering, vpc):
         yield "peering", f"{peering.name}, between {' and '.join(peering.spec.vpcs)}"
     for attachment in objects.referring(res.TransitGatewayAttachment, vpc):
         yield "attachment", f"{attachment.name}, to TransitGateway {attachment.spec.transit_gateway}"
     for gateway in objects.referring(res.NATGateway, vpc):
-        private = "".join(f", {cidr}" for cidr in gateway.spec.allowed_private_cidrs)
+        private_cidrs = "".join(f", {cidr}" for cidr in gateway.spec.allowed_private_cidrs)
         domains = gateway.spec.allowed_domains
-        only = "" if domains is None else f", only by spec.allowedDomains ({len(domains)})"
+        domain_limit = "" if domains is None else f", only by spec.allowedDomains ({len(domains)})"
         source = f" from {gateway.spec.egress_address}" if gateway.spec.egress_address else ""
-        yield "nat gateway", f"{gateway.name},{source} to public addresses{private}{only}"
+        yield "nat gateway", f"{gateway.name},{source} to public addresses{private_cidrs}{domain_limit}"
     for table in objects.referring(res.RouteTable, vpc):
-        yield from router_report.of_table(cluster, table)
+        yield from router_report.table_facts(cluster, table)
     for zone in objects.referring(res.DNSZone, vpc):
         yield "dns zone", f"{zone.name}, {zone.spec.domain}"
 
 
-def _endpoint(endpoint: VpcEndpoint) -> Fact:
+def _endpoint_fact(endpoint: VpcEndpoint) -> Fact:
     spec = endpoint.spec
     address = endpoint.status.address or "no address"
     if spec.serve_cluster_ip:
@@ -354,60 +384,61 @@ def _endpoint(endpoint: VpcEndpoint) -> Fact:
     return "endpoint", f"{endpoint.name}, {address} in Vpc {spec.vpc}, to {service}"
 
 
-def _addresses(cluster: Cluster, subnet: Subnet) -> str:
-    pool = _pool(cluster, subnet) if subnet.spec.vpc != DEFAULT_VPC else None
-    used = f", {pool.status.allocated} of {pool.status.capacity} in use" if pool else ""
-    return f"{subnet.spec.cidr}{used}"
+def _format_address_usage(cluster: Cluster, subnet: Subnet) -> str:
+    pool = _pool_of(cluster, subnet) if subnet.spec.vpc != DEFAULT_VPC else None
+    usage = f", {pool.status.allocated} of {pool.status.capacity} in use" if pool else ""
+    return f"{subnet.spec.cidr}{usage}"
 
 
-def _routes(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
-    table = table_of(cluster, subnet)
+def _route_facts(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
+    table = route_table_of(cluster, subnet)
     for route in table.status.routes if table else ():
         yield "route", f"{route.dst} by {route.via.type}, {route.state} in {table}"
-    yield from router_report.of_table(cluster, table)
+    yield from router_report.table_facts(cluster, table)
 
 
-def _pool(cluster: Cluster, subnet: Subnet) -> res.AllocationPool | None:
+def _pool_of(cluster: Cluster, subnet: Subnet) -> res.AllocationPool | None:
     return cluster.get(res.AllocationPool, generated_names.subnet_pool(subnet.name))
 
 
-def table_of(cluster: Cluster, subnet: Subnet) -> res.RouteTable | None:
+def route_table_of(cluster: Cluster, subnet: Subnet) -> res.RouteTable | None:
     return cluster.get(res.RouteTable, subnet.spec.route_table or subnet.spec.vpc)
 
 
-def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+def _pod_isolation_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     """Yield a report line for ingress and one for egress, with the NetworkPolicies that isolate a Pod of a
     VPC. A direction in which none does is left out.
     """
     if pod.subnet == DEFAULT_SUBNET:
         return
     policies = map(policy_of, cluster.all(NetworkPolicy, pod.namespace))
-    selecting = [each for each in policies if each.selector.matches(pod.metadata.labels)]
+    selecting_policies = [policy for policy in policies if policy.selector.matches(pod.metadata.labels)]
     for direction in Direction:
-        names = sorted(each.name for each in selecting if direction in each.directions)
+        names = sorted(policy.name for policy in selecting_policies if direction in policy.directions)
         if names:
             yield direction.value, f"isolated by NetworkPolicy {', '.join(names)}"
 
 
-def of_policy(cluster: Cluster, given: NetworkPolicy) -> Iterator[Fact]:
+def _policy_facts(cluster: Cluster, resource: NetworkPolicy) -> Iterator[Fact]:
     """Yield report lines with the directions in which a NetworkPolicy isolates, the Pods that it selects, and
     a note if it has SCTP ports or is too large, either of which allows nothing.
     """
-    policy = policy_of(given)
-    for direction in (each for each in Direction if each in policy.directions):
-        rules = finish(policy.body.rules(direction))
-        yield direction.value, "isolates, with exceptions" if rules else "isolates, and allows nothing"
-    pods = [pod for pod in cluster.all(Pod, given.namespace) if policy.selector.matches(pod.metadata.labels)]
-    running = [pod for pod in pods if not pod.has_ended]
-    for pod in running:
-        is_ours = pod.subnet != DEFAULT_SUBNET
-        where = (
-            f"in Subnet {pod.subnet}"
-            if is_ours
-            else "in the cluster network, where its CNI plugin enforces it"
-        )
-        yield "selects", f"{pod}, {where}"
-    if not running:
+    policy = policy_of(resource)
+    for direction in Direction:
+        if direction in policy.directions:
+            rules = finish(policy.body.rules(direction))
+            yield direction.value, "isolates, with exceptions" if rules else "isolates, and allows nothing"
+
+    pods = [
+        pod for pod in cluster.all(Pod, resource.namespace) if policy.selector.matches(pod.metadata.labels)
+    ]
+    running_pods = [pod for pod in pods if not pod.has_ended]
+    for pod in running_pods:
+        if pod.subnet == DEFAULT_SUBNET:
+            yield "selects", f"{pod}, in the cluster network, where its CNI plugin enforces it"
+        else:
+            yield "selects", f"{pod}, in Subnet {pod.subnet}"
+    if not running_pods:
         yield "selects", "no Pod"
-    for text in unenforced_part_messages(given):
+    for text in unenforced_part_messages(resource):
         yield "note", text

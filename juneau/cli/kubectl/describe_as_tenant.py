@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from juneau.cli.kubectl import condition_findings, describe, pod_checks, service_checks, service_exposure
-from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, full_name
+from juneau.cli.kubectl.cluster_client import Cluster, Forbidden, kubectl_resource_name
 from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding
 from juneau.control.api import resources as res
 from juneau.control.api.resources import ANNOTATION, Pod, R, Resource, Service
@@ -22,7 +22,7 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 KINDS: Final = (Pod, Service, res.EndpointSlice, res.NetworkInterface, res.NetworkEndpoint, res.NetworkPolicy)
 
-_WITHOUT_VPC: Final = ("SubnetNotFound", "VpcNotFound")
+_NO_VPC_REASONS: Final = ("SubnetNotFound", "VpcNotFound")
 """The reasons of a Service's Ready condition which mean that it has no Vpc in which to look for its Pods."""
 _T = TypeVar("_T")
 
@@ -41,7 +41,7 @@ class RestrictedCluster(Cluster):
         """The descriptions of the objects that a check needed but that RBAC forbids reading, such as "Pods of
         shop". The dict serves as an ordered set.
         """
-        self._answers: dict[tuple[str, ...], Forbidden | None] = {}
+        self._refusals: dict[tuple[str, ...], Forbidden | None] = {}
 
     def read(self, namespace: str = "") -> None:
         """Do nothing: `get` and `all` read objects on demand."""
@@ -54,7 +54,7 @@ class RestrictedCluster(Cluster):
             raise
 
     def all(self, kind: type[R], namespace: str = "") -> list[R]:
-        refusal = self._ask(kind, namespace)
+        refusal = self._try_to_read(kind, namespace)
         if refusal:
             self.unseen[f"{kind.__name__}s" + (f" of {namespace}" if namespace else "")] = None
             raise refusal
@@ -62,37 +62,51 @@ class RestrictedCluster(Cluster):
 
     def get(self, kind: type[R], name: str, namespace: str = "") -> R | None:
         # If listing is forbidden, ask by name: the role `view` may get its own Namespace, but not list it.
-        if name and self._ask(kind, namespace):
-            refusal = self._ask(kind, namespace, name)
+        if name and self._try_to_read(kind, namespace):
+            refusal = self._try_to_read(kind, namespace, name)
             if refusal:
                 self.unseen[str(res.Key(kind.__name__, name, namespace))] = None
                 raise refusal
         return super().get(kind, name, namespace)
 
     def vpc_of(self, pod: Pod) -> str:
+        """Return the name of the Pod's Vpc. A tenant may not read Subnets, so prefer the label of the Pod's
+        NetworkInterface.
+        """
         if pod.subnet == DEFAULT_SUBNET:
             return DEFAULT_VPC
         interface = pod_checks.interface_of(self, pod)
         label = interface.metadata.labels.get(VPC_LABEL) if interface else None
         if not label:
             return super().vpc_of(pod)
-        known = (each.vpc for each in self.all(Service, pod.namespace))  # the label may be truncated
-        return next((vpc for vpc in known if vpc_label_value(vpc) == label), label)
 
-    def _ask(self, kind: type[Resource], namespace: str, *name: str) -> Forbidden | None:
+        # The label may be truncated, but a Service of the same Vpc has the whole name.
+        for service in self.all(Service, pod.namespace):
+            if vpc_label_value(service.vpc) == label:
+                return service.vpc
+        return label
+
+    def _try_to_read(self, kind: type[Resource], namespace: str, *name: str) -> Forbidden | None:
         """Read all objects of a kind in `namespace`, or the named one, into the cache, once. Return the error
         if RBAC forbids that, and otherwise None.
         """
-        question = (full_name(kind), f"--namespace={namespace}", "-o=json", "--ignore-not-found", "--", *name)
-        if question not in self._answers:
+        arguments = (
+            kubectl_resource_name(kind),
+            f"--namespace={namespace}",
+            "-o=json",
+            "--ignore-not-found",
+            "--",
+            *name,
+        )
+        if arguments not in self._refusals:
             try:
-                found = json.loads(self.kubectl("get", *question) or '{"items": []}')
+                response = json.loads(self.kubectl("get", *arguments) or '{"items": []}')
             except Forbidden as error:
-                self._answers[question] = error
+                self._refusals[arguments] = error
             else:
-                self._put(found.get("items", [found]))
-                self._answers[question] = None
-        return self._answers[question]
+                self._cache_items(response.get("items", [response]))  # a list, or the named object
+                self._refusals[arguments] = None
+        return self._refusals[arguments]
 
 
 def describe_readable(cluster: Cluster, kind: type[Resource], name: str) -> tuple[list[Fact], list[Finding]]:
@@ -100,72 +114,93 @@ def describe_readable(cluster: Cluster, kind: type[Resource], name: str) -> tupl
 
     `kind` is one of `KINDS`. Raise ClusterError if the object itself does not exist or cannot be read.
     """
-    own = RestrictedCluster(cluster)
-    found = own.find(kind, name)
-    facts = _allowed(*describe.sections(own, found), _reported(own, found), describe.notes(own))
-    match found:
+    restricted = RestrictedCluster(cluster)
+    resource = restricted.find(kind, name)
+    facts = _collect_permitted(
+        *describe.fact_sections(restricted, resource),
+        _status_facts(restricted, resource),
+        describe.control_plane_notes(restricted),
+    )
+    match resource:
         case Pod():
-            problems = _pod(own, found)
+            problems = _check_pod(restricted, resource)
         case Service():
-            problems = _service(own, found)
+            problems = _check_service(restricted, resource)
         case _:
-            problems = _allowed(describe.problems(own, found))
-    if own.unseen:
-        facts.append((UNSEEN, f"{', '.join(own.unseen)}: you may not read these (ask an administrator)"))
+            problems = _collect_permitted(describe.find_problems(restricted, resource))
+    if restricted.unseen:
+        facts.append(
+            (UNSEEN, f"{', '.join(restricted.unseen)}: you may not read these (ask an administrator)")
+        )
     return facts, problems
 
 
-def _allowed(*checks: Iterable[_T]) -> list[_T]:
+def _collect_permitted(*checks: Iterable[_T]) -> list[_T]:
     """Return everything that the checks yield. A check that needs a forbidden object ends at that point."""
-    found: list[_T] = []
+    results: list[_T] = []
     for check in checks:
         with suppress(Forbidden):
-            for each in check:
-                found.append(each)
-    return found
+            for result in check:
+                results.append(result)
+    return results
 
 
-def _reported(own: RestrictedCluster, resource: Resource) -> Iterator[Fact]:
+def _status_facts(cluster: RestrictedCluster, resource: Resource) -> Iterator[Fact]:
     """Yield report lines with a Pod's Subnet and node, from its NetworkEndpoint, or with a Service's
     backends.
     """
     if isinstance(resource, Pod):
-        for endpoint in own.all(res.NetworkEndpoint, resource.namespace):
+        for endpoint in cluster.all(res.NetworkEndpoint, resource.namespace):
             if endpoint.spec.pod_ref.uid == resource.metadata.uid:
                 yield "connected", f"to Subnet {endpoint.spec.subnet}, by node {endpoint.spec.node_name}"
     elif isinstance(resource, Service):
-        for found in own.all(res.EndpointSlice, resource.namespace):
-            if found.service != resource.name:
+        for endpoint_slice in cluster.all(res.EndpointSlice, resource.namespace):
+            if endpoint_slice.service != resource.name:
                 continue
-            for each in found.endpoints or ():
-                yield "backend", f"{', '.join(each.addresses)}, {'ready' if each.is_ready else 'not ready'}"
+            for backend in endpoint_slice.endpoints or ():
+                yield (
+                    "backend",
+                    f"{', '.join(backend.addresses)}, {'ready' if backend.is_ready else 'not ready'}",
+                )
 
 
-def _pod(own: RestrictedCluster, pod: Pod) -> list[Finding]:
+def _check_pod(cluster: RestrictedCluster, pod: Pod) -> list[Finding]:
+    """Return the problems of a Pod that can be found with the user's permissions."""
     if pod.has_ended:
         return []
-    found = []
+
+    findings = []
     if not pod.is_deleted:
-        found = _allowed(pod_checks.outside(own, pod)) or _allowed(_not_moved_with_namespace(own, pod))
-        found += _allowed(pod_checks.inside(own, pod))
-    if not found and not pod.status.pod_ip:
-        found = _allowed(pod_checks.not_started(own, pod)) or _allowed(_no_interface(own, pod))
-        found = found or [pod_checks.kubernetes_reason(own, pod)]
-    return found + _allowed(_name_server(pod), pod_checks.redirected_probe(own, pod))
+        findings = _collect_permitted(pod_checks.check_outside_subnet(cluster, pod))
+        if not findings:  # that check may have ended early, because it reads the Subnet
+            findings = _collect_permitted(_check_namespace_subnet(cluster, pod))
+        findings += _collect_permitted(pod_checks.check_vpc_network(cluster, pod))
+
+    # A Pod without an address always gets an explanation: the first of these that is available.
+    if not findings and not pod.status.pod_ip:
+        findings = (
+            _collect_permitted(pod_checks.check_started(cluster, pod))
+            or _collect_permitted(_check_has_interface(cluster, pod))
+            or [pod_checks.finding_from_kubernetes(cluster, pod)]
+        )
+    return findings + _collect_permitted(
+        _check_dns_server(pod), pod_checks.check_probe_redirect(cluster, pod)
+    )
 
 
-def _no_interface(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
-    if pod.subnet != DEFAULT_SUBNET and pod_checks.interface_of(own, pod) is None:
+def _check_has_interface(cluster: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
+    if pod.subnet != DEFAULT_SUBNET and pod_checks.interface_of(cluster, pod) is None:
         cause = f"{pod} has no address: juneau's controller has given it no NetworkInterface"
         yield Finding(
             cause, f"ask an administrator whether Subnet {pod.subnet} exists, and the controller runs"
         )
 
 
-def _not_moved_with_namespace(own: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
-    if pod.metadata.annotation("subnet") or not pod_checks.may_join(pod):
+def _check_namespace_subnet(cluster: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
+    """Yield a finding if a Pod is in the cluster network, although its namespace names a Subnet."""
+    if pod.metadata.annotation("subnet") or not pod_checks.may_join_subnet(pod):
         return
-    namespace = own.get(res.Namespace, pod.namespace)
+    namespace = cluster.get(res.Namespace, pod.namespace)
     if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
         cause = f"{pod} is in the cluster network, but its namespace names Subnet {namespace.subnet}"
         annotate = f"annotate its Services with {ANNOTATION}vpc"
@@ -173,26 +208,34 @@ def _not_moved_with_namespace(own: RestrictedCluster, pod: Pod) -> Iterator[Find
         yield Finding(cause, advice)
 
 
-def _name_server(pod: Pod) -> Iterator[Finding]:
-    if pod.subnet != DEFAULT_SUBNET and pod_checks.has_no_server(pod):
-        yield pod_checks.wrong_dns_server(pod)
+def _check_dns_server(pod: Pod) -> Iterator[Finding]:
+    """Yield a finding if a Pod of a Vpc has no name server in its spec, where the webhook puts the
+    Subnet's.
+    """
+    if pod.subnet != DEFAULT_SUBNET and pod_checks.expects_subnet_dns(pod):
+        yield pod_checks.wrong_dns_server_finding(pod)
 
 
-def _service(own: RestrictedCluster, service: Service) -> list[Finding]:
-    found = _allowed(
-        service_checks.misspelt_annotations(service), service_checks.unknown_consumers(own, service)
+def _check_service(cluster: RestrictedCluster, service: Service) -> list[Finding]:
+    """Return the problems of a Service that can be found with the user's permissions."""
+    findings = _collect_permitted(
+        service_checks.check_annotations(service), service_checks.check_consumers_exist(cluster, service)
     )
+
+    # The user may not read the Vpc, but the controller has written its verdicts into the conditions.
     problem = service.problem
     node_ports = service.condition(NODE_PORTS)
     if problem:
-        found.append(condition_findings.of_service(service, problem))
+        findings.append(condition_findings.service_finding(service, problem))
     elif node_ports and node_ports.status == "False":
-        found.append(condition_findings.of_service(service, node_ports))
-    callers = service.condition(CALLER_ADDRESSES)
-    if callers:
-        found.append(condition_findings.of_service(service, callers))
-    if problem is None or problem.reason not in _WITHOUT_VPC:
-        found += _allowed(
-            service_checks.backends(own, service), service_exposure.denied_clients(own, service)
+        findings.append(condition_findings.service_finding(service, node_ports))
+    caller_addresses = service.condition(CALLER_ADDRESSES)
+    if caller_addresses:  # the condition exists only if they are refused
+        findings.append(condition_findings.service_finding(service, caller_addresses))
+
+    if problem is None or problem.reason not in _NO_VPC_REASONS:
+        findings += _collect_permitted(
+            service_checks.check_backends(cluster, service),
+            service_exposure.check_snat_clients_allowed(cluster, service),
         )
-    return found
+    return findings

@@ -38,11 +38,11 @@ class DnsResult(NamedTuple):
         for record in self.records:
             yield "answer", " ".join(record.toZone().split())
 
-    def has(self, qtype: int) -> bool:
+    def has_record_of_type(self, qtype: int) -> bool:
         """Return whether the rcode is NOERROR and the answer has a record of the type `qtype`. An alias whose
         target has no such record does not count.
         """
-        return self.rcode == "NOERROR" and any(qtype in (each.rtype, QTYPE.ANY) for each in self.records)
+        return self.rcode == "NOERROR" and any(qtype in (record.rtype, QTYPE.ANY) for record in self.records)
 
     @property
     def address(self) -> str:
@@ -56,22 +56,38 @@ def resolve(cluster: Cluster, pod: Pod, name: str, qtype: int = QTYPE.A) -> DnsR
     return the answer for the first name that exists and is not a namespace's domain, or else the answer for
     `name` itself.
     """
-    answers = {}
+    results_by_name = {}
     query = {"name": "dns", "what": "query", "qtype": str(qtype), "pod": f"{pod.namespace}/{pod.name}"}
-    for group in filter(None, _candidates(pod, name)):
-        replies = cluster.ask_many(pod.spec.node_name, "service", [query | {"qname": full} for full in group])
-        for full, found in zip(group, replies, strict=True):
-            records = DNSRecord.parse(bytes.fromhex(found["message"])).rr
-            origins = [DnsOrigin(o["kind"], o["text"], o["zone"]) for o in found.get("origins", ())]
-            origins = origins or legacy_reason_codes.dns_origins(found["source"])
-            answers[full] = DnsResult(full, found["rcode"], found["source"], records, origins)
-            if answers[full].has(qtype):
-                return answers[full]
-    existing = (each for each in answers.values() if each.records or each.rcode == "NOERROR")
-    return next((each for each in existing if not _is_namespace(each)), answers[name])
+    for full_names in _query_name_groups(pod, name):
+        if not full_names:
+            continue
+        queries = [query | {"qname": full_name} for full_name in full_names]
+        replies = cluster.ask_many(pod.spec.node_name, "service", queries)
+        for full_name, reply in zip(full_names, replies, strict=True):
+            result = _parse_reply(full_name, reply)
+            if result.has_record_of_type(qtype):
+                return result
+            results_by_name[full_name] = result
+
+    for result in results_by_name.values():
+        name_exists = result.records or result.rcode == "NOERROR"
+        if name_exists and not _is_namespace_domain(result):
+            return result
+    return results_by_name[name]
 
 
-def _is_namespace(answer: DnsResult) -> bool:
+def _parse_reply(name: str, reply: dict[str, Any]) -> DnsResult:
+    """Convert a node daemon's JSON reply to a test query for `name`."""
+    records = DNSRecord.parse(bytes.fromhex(reply["message"])).rr
+    origins = [
+        DnsOrigin(origin["kind"], origin["text"], origin["zone"]) for origin in reply.get("origins", ())
+    ]
+    if not origins:  # a node of the 0.1.0 releases sends only text
+        origins = legacy_reason_codes.parse_dns_origins(reply["source"])
+    return DnsResult(name, reply["rcode"], reply["source"], records, origins)
+
+
+def _is_namespace_domain(answer: DnsResult) -> bool:
     """Return whether the answer is for a namespace's domain, which exists but has no records.
 
     So a query for `shop` can get NOERROR although there is no Service of this name.
@@ -79,7 +95,7 @@ def _is_namespace(answer: DnsResult) -> bool:
     return answer.origin.kind == OriginKind.CLUSTER_ZONE and "svc" in answer.name.split(".")[:2]
 
 
-def _candidates(pod: Pod, name: str) -> list[list[str]]:
+def _query_name_groups(pod: Pod, name: str) -> list[list[str]]:
     """Return two lists of names to query: `name` alone, and `name` joined with each of the Pod's search
     domains. The names of one list are queried in one request.
 
@@ -87,42 +103,57 @@ def _candidates(pod: Pod, name: str) -> list[list[str]]:
     empty if `name` ends with a dot.
     """
     config = pod.spec.dns_config
-    longer = [] if name.endswith(".") else [f"{name}.{domain}" for domain in config.searches]
-    ndots = next((o.value for o in config.options if o.name == "ndots" and o.value), "")
-    least_dots = int(ndots) if ndots.isdecimal() else 1
-    if name.count(".") < least_dots:
-        return [longer, [name]]
-    return [[name], longer]
+    searched_names = [] if name.endswith(".") else [f"{name}.{domain}" for domain in config.searches]
+    ndots = next((option.value for option in config.options if option.name == "ndots" and option.value), "")
+    min_dots = int(ndots) if ndots.isdecimal() else 1
+    if name.count(".") < min_dots:
+        return [searched_names, [name]]
+    return [[name], searched_names]
 
 
-def why_not(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
+def explain_missing_records(cluster: Cluster, pod: Pod, answer: DnsResult) -> list[Finding]:
     """Return why a name has no records of the queried type."""
-    aliases = [str(each.rdata) for each in answer.records if each.rtype == QTYPE.CNAME]
-    if aliases:
-        last = answer.origins[-1]
-        found = why_not(cluster, pod, DnsResult(aliases[-1], answer.rcode, last.text, [], [last]))
+    # If the name is an alias, the problem is that of its last target.
+    cname_targets = [str(record.rdata) for record in answer.records if record.rtype == QTYPE.CNAME]
+    if cname_targets:
+        target = cname_targets[-1]
+        target_origin = answer.origins[-1]
+        target_answer = DnsResult(
+            target, answer.rcode, target_origin.text, records=[], origins=[target_origin]
+        )
         return [
-            each._replace(cause=f"{answer.name} is an alias of {aliases[-1]}: {each.cause}") for each in found
+            finding._replace(cause=f"{answer.name} is an alias of {target}: {finding.cause}")
+            for finding in explain_missing_records(cluster, pod, target_answer)
         ]
+
     if answer.rcode == "NOERROR":
         return [Finding(f"{answer.name} exists, but has no record of this type")]
-    name = answer.name.lower()
     if answer.origin.kind == OriginKind.NOT_SYNCED:
-        return [
-            Finding(f"the daemon of node {pod.spec.node_name} has not read all objects yet", "see its log")
-        ]
-    found = [*_private(cluster, pod, answer)] or [*_of_service(cluster, pod, answer)]
-    if found:
-        return found
-    similar = cluster.get(res.Service, name.partition(".")[0], pod.namespace)
-    hint = f"; for {similar}, write {similar.name}" if similar else ""
+        cause = f"the daemon of node {pod.spec.node_name} has not read all objects yet"
+        return [Finding(cause, "see its log")]
+
+    # An object that should define the name may have a problem.
+    findings = list(_check_private_name(cluster, pod, answer)) or list(
+        _check_service_name(cluster, pod, answer)
+    )
+    if findings:
+        return findings
+
+    # Otherwise report what the resolver says. The user may have meant a Service with the same first label.
+    name = answer.name.lower()
+    service = cluster.get(res.Service, name.partition(".")[0], pod.namespace)
+    hint = f"; for {service}, write {service.name}" if service else ""
     if answer.rcode == "NXDOMAIN" and answer.origin.kind != OriginKind.NOT_ALLOWED:
         return [Finding(f"{name} does not exist (source: {answer.source})", f"check its spelling{hint}")]
     cause = f"{name}: {answer.source.removeprefix('none: ')}"
-    return [Finding(cause, (_about_servers(cluster, pod, answer.origin) + hint).removeprefix("; "))]
+    advice = _advice_for_origin(cluster, pod, answer.origin) + hint
+    return [Finding(cause, advice.removeprefix("; "))]
 
 
-def _about_servers(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
+def _advice_for_origin(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
+    """Return what to try after a query has failed, by where its answer came from, or "" if there is no
+    advice.
+    """
     settings = f"spec.virtualServices.dns of Vpc {cluster.vpc_of(pod)} or Subnet {pod.subnet}"
     if origin.kind == OriginKind.TOO_MANY_QUERIES:
         return f"kubectl juneau dns cache --node {pod.spec.node_name} shows whether a server does not reply"
@@ -137,23 +168,29 @@ def _about_servers(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
     return ""
 
 
-def _private(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
+def _check_private_name(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
     """Yield the problems of the VpcEndpoints, DNSZone and DNSRecords that should define the answer's name.
 
     If several DNSRecords define the name, only the oldest is checked, because that one is served.
     """
     name = answer.name.lower().rstrip(".")
-    objects = cluster.objects
     for endpoint in _endpoints_named(cluster, pod, name, answer.origin.kind):
         if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
-            yield from condition_findings.not_ready(cluster, endpoint)
+            yield from condition_findings.check_ready(cluster, endpoint)
+
     zone = cluster.get(res.DNSZone, answer.origin.zone) if answer.origin.zone else None
     if zone:
         host = name.removesuffix(zone.spec.domain).rstrip(".") or res.APEX
-        records = objects.named(res.DNSRecord, zone.name, host)
-        oldest = [each for each in records if not any(other.is_older_than(each) for other in records)]
-        problems = (list(condition_findings.not_ready(cluster, each)) for each in (zone, *oldest))
-        yield from next(filter(None, problems), ())
+        records = cluster.objects.named(res.DNSRecord, zone.name, host)
+        oldest_records = [
+            record for record in records if not any(other.is_older_than(record) for other in records)
+        ]
+        # Report only the first object with a problem: if the zone is not ready, neither are its records.
+        for resource in (zone, *oldest_records):
+            findings = list(condition_findings.check_ready(cluster, resource))
+            if findings:
+                yield from findings
+                return
 
 
 def _endpoints_named(cluster: Cluster, pod: Pod, name: str, origin: str) -> list[res.VpcEndpoint]:
@@ -163,64 +200,73 @@ def _endpoints_named(cluster: Cluster, pod: Pod, name: str, origin: str) -> list
     `origin` says where the resolver's answer came from, such as "Upstream". If it is "ClusterZone" or
     "ReverseZone", wildcards do not apply.
     """
-    has_wildcards = origin not in (OriginKind.CLUSTER_ZONE, OriginKind.REVERSE_ZONE)
-    for pattern in patterns_matching(name) if has_wildcards else [name]:
-        found = list(cluster.objects.named(res.VpcEndpoint, cluster.vpc_of(pod), pattern))
-        if found:
-            return found
+    wildcards_apply = origin not in (OriginKind.CLUSTER_ZONE, OriginKind.REVERSE_ZONE)
+    for pattern in patterns_matching(name) if wildcards_apply else [name]:
+        endpoints = list(cluster.objects.named(res.VpcEndpoint, cluster.vpc_of(pod), pattern))
+        if endpoints:
+            return endpoints
     return []
 
 
-def _of_service(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
+def _check_service_name(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterator[Finding]:
     """Yield why a name that may be meant for a Service does not resolve.
 
     If the VPC may not call a Service, DNS answers as if it did not exist. A trace then finds the rule.
     """
     name = answer.name.lower()
-    is_local = answer.origin.kind == OriginKind.CLUSTER_ZONE
-    short = _short(name, is_local=is_local)
-    if short is None or answer.origin.kind == OriginKind.PRIVATE_ZONE:
+    is_in_cluster_zone = answer.origin.kind == OriginKind.CLUSTER_ZONE
+    short_name = _without_cluster_domain(name, is_in_cluster_zone=is_in_cluster_zone)
+    if short_name is None or answer.origin.kind == OriginKind.PRIVATE_ZONE:
         return
-    places = list(_places(short, pod.namespace if short == name else ""))
-    known = [(ns, each) for ns, each in places if cluster.get(res.Namespace, ns)]
-    if not any(cluster.get(res.Service, each, ns) for ns, each in known):
+
+    # The search list adds the Pod's namespace only to a name without `.svc`.
+    has_svc_label = short_name != name
+    candidates = list(_possible_services(short_name, "" if has_svc_label else pod.namespace))
+    in_known_namespaces = [key for key in candidates if cluster.get(res.Namespace, key.namespace)]
+    if not any(cluster.get(res.Service, key.name, key.namespace) for key in in_known_namespaces):
         # web.dev may be an external name, even if there is a namespace dev
-        is_certain = short != name or "." not in name or answer.rcode == "NXDOMAIN"
-        if is_certain and places and places[0] in known and short.count(".") < 2:
-            namespace, wanted = places[0]
-            hint = did_you_mean(wanted, [each.name for each in cluster.all(res.Service, namespace)])
-            cause = f"there is no Service {namespace}/{wanted} ({hint})"
+        means_service = has_svc_label or "." not in name or answer.rcode == "NXDOMAIN"
+        names_a_pod = short_name.count(".") >= 2
+        if means_service and not names_a_pod and candidates and candidates[0] in in_known_namespaces:
+            missing = candidates[0]
+            service_names = [service.name for service in cluster.all(res.Service, missing.namespace)]
+            hint = did_you_mean(missing.name, service_names)
+            cause = f"there is no Service {missing.namespace}/{missing.name} ({hint})"
             yield Finding(cause, "for a Service of another namespace, write NAME.NAMESPACE")
         return
-    traced = cluster.ask(pod.spec.node_name, "trace", source=f"{pod.namespace}/{pod.name}", target=name)
-    if traced["result"] == "unknown name":
-        causes = object_checks.root_causes(cluster, cluster.vpc_of(pod), pod.spec.node_name, traced)
-        yield from causes or [object_checks.of_node(cluster, traced)]
-    elif not is_local:  # the node has used the usual search list
+
+    # The Service exists, so ask the node why the Pod does not get its address.
+    node = pod.spec.node_name
+    trace_result = cluster.ask(node, "trace", source=f"{pod.namespace}/{pod.name}", target=name)
+    if trace_result["result"] == "unknown name":
+        causes = object_checks.find_root_causes(cluster, cluster.vpc_of(pod), node, trace_result)
+        yield from causes or [object_checks.finding_from_trace(cluster, trace_result)]
+    elif not is_in_cluster_zone:  # the node has used the usual search list
         searches = " ".join(pod.spec.dns_config.searches) or "empty"
         cause = f"the search list of {pod} ({searches}) does not expand {name} to the Service's name"
         yield Finding(cause, "write its whole name, or add the cluster's domains to dnsConfig.searches")
 
 
-def _short(name: str, *, is_local: bool) -> str | None:
+def _without_cluster_domain(name: str, *, is_in_cluster_zone: bool) -> str | None:
     """Return `name` without `svc` and the cluster's domain, or None if it cannot be a Service's name.
 
-    `is_local` says that `name` is in the cluster's zone: `web.shop.svc.cluster.local` then gives `web.shop`.
+    `is_in_cluster_zone` says that `name` is in the cluster's zone: `web.shop.svc.cluster.local` then gives
+    `web.shop`.
     """
-    if is_local:
-        left, found, _ = name.partition(".svc.")
-        return left if found else None
+    if is_in_cluster_zone:
+        short_name, separator, _ = name.partition(".svc.")
+        return short_name if separator else None
     return None if name.endswith(".") else name.removesuffix(".svc")
 
 
-def _places(short: str, own: str) -> Iterator[tuple[str, str]]:
-    """Yield the namespace and name of each Service that `short` may mean.
+def _possible_services(short_name: str, search_namespace: str) -> Iterator[res.Key]:
+    """Yield the key of each Service that `short_name` may mean.
 
-    `short` is a DNS name of the form `[POD.]SERVICE[.NAMESPACE]`. `own` is the namespace that the client's
-    search list adds, or "" if it adds none.
+    `short_name` is a DNS name of the form `[POD.]SERVICE[.NAMESPACE]`. `search_namespace` is the namespace
+    that the client's search list adds, or "" if it adds none.
     """
-    labels = short.split(".")
-    if len(labels) in (2, 3):
-        yield labels[-1], labels[-2]
-    if len(labels) in (1, 2) and own:
-        yield own, labels[-1]
+    labels = short_name.split(".")
+    if len(labels) in (2, 3):  # [POD.]SERVICE.NAMESPACE
+        yield res.Key("Service", name=labels[-2], namespace=labels[-1])
+    if len(labels) in (1, 2) and search_namespace:  # [POD.]SERVICE
+        yield res.Key("Service", name=labels[-1], namespace=search_namespace)

@@ -7,8 +7,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster, ClusterError, Forbidden, for_each
-from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding, listed_nodes
+from juneau.cli.kubectl.cluster_client import (
+    DAEMON,
+    SYSTEM,
+    Cluster,
+    ClusterError,
+    Forbidden,
+    call_in_parallel,
+)
+from juneau.cli.kubectl.findings_report import UNSEEN, Fact, Finding, format_nodes
 from juneau.control.api.resources import Node
 from juneau.control.api.resources.core import NODE_KEY
 from juneau.model import wireguard_claims
@@ -24,35 +31,39 @@ class Result(NamedTuple):
     """The nodes that have answered that their mode is `required`."""
 
 
-def check(cluster: Cluster, nodes: Sequence[str]) -> Result:
-    """Check the claims of all Nodes, and ask the daemons of `nodes`. Without any key, none is asked."""
+def check_encryption(cluster: Cluster, nodes: Sequence[str]) -> Result:
+    """Check the WireGuard keys and addresses that the Nodes claim, and ask the daemons of `nodes` for their
+    mode and their handshakes. If no Node has a key, encryption is off, and no daemon is asked.
+    """
     claims = {node.name: claim for node in cluster.all(Node) if (claim := node.wireguard_claim)}
     if not claims:
         return Result([], [])
 
-    answers = for_each([node for node in nodes if cluster.daemon(node)], partial(_status, cluster))
+    answers = call_in_parallel(
+        [node for node in nodes if cluster.daemon(node)], partial(_ask_encryption_status, cluster)
+    )
     statuses = {node: answer for node, answer in answers.items() if isinstance(answer, dict)}
     errors = {node: answer for node, answer in answers.items() if isinstance(answer, ClusterError)}
 
-    by_mode = defaultdict(list)
+    nodes_by_mode = defaultdict(list)
     for node, status in statuses.items():
-        by_mode[status["mode"]].append(node)
-    facts = [(_LABEL, f"{mode} on {listed_nodes(names)}") for mode, names in sorted(by_mode.items())]
-    findings = [*_wrong_claims(cluster, claims), *_missing_handshakes(statuses, claims)]
+        nodes_by_mode[status["mode"]].append(node)
+    facts = [(_LABEL, f"{mode} on {format_nodes(names)}") for mode, names in sorted(nodes_by_mode.items())]
+    findings = [*_check_claims(cluster, claims), *_check_handshakes(statuses, claims)]
 
     if errors:
         error = next(iter(errors.values()))
-        unknown = f"the encryption of {listed_nodes(list(errors))}"
+        unchecked = f"the encryption of {format_nodes(list(errors))}"
         if isinstance(error, Forbidden):
-            facts.append((UNSEEN, f"{unknown}: {error}"))
+            facts.append((UNSEEN, f"{unchecked}: {error}"))
         else:  # a report without a problem says that `required` is safe
-            findings.append(Finding(f"{unknown} is not known: {error}", "repair that, and run audit again"))
-    elif statuses and not findings and "disabled" not in by_mode:
+            findings.append(Finding(f"{unchecked} is not known: {error}", "repair that, and run audit again"))
+    elif statuses and not findings and "disabled" not in nodes_by_mode:
         facts.append((_LABEL, "these nodes have a recent handshake with every other node"))
-    return Result(facts, findings, by_mode["required"])
+    return Result(facts, findings, nodes_by_mode["required"])
 
 
-def _status(cluster: Cluster, node: str) -> dict[str, Any]:
+def _ask_encryption_status(cluster: Cluster, node: str) -> dict[str, Any]:
     daemon = cluster.daemon(node)
     if daemon is None or not daemon.is_ready:
         raise ClusterError("its daemon is not ready")
@@ -64,11 +75,14 @@ def _status(cluster: Cluster, node: str) -> dict[str, Any]:
         raise
 
 
-def _wrong_claims(cluster: Cluster, claims: Mapping[str, Claim]) -> Iterator[Finding]:
-    for name, nodes in sorted(wireguard_claims.contested(claims).items(), key=str):
-        what = "the WireGuard key" if isinstance(name, str) else "the address"
+def _check_claims(cluster: Cluster, claims: Mapping[str, Claim]) -> Iterator[Finding]:
+    """Yield a finding for each WireGuard key or address that several Nodes claim, and for each Node that has
+    a key but no daemon.
+    """
+    for key_or_address, nodes in sorted(wireguard_claims.contested(claims).items(), key=str):
+        kind = "the WireGuard key" if isinstance(key_or_address, str) else "the address"
         yield Finding(
-            f"{listed_nodes(nodes)} claim {what} {name}; encrypted packets go to {nodes[0]}",
+            f"{format_nodes(nodes)} claim {kind} {key_or_address}; encrypted packets go to {nodes[0]}",
             "delete the Node of a machine that is gone; of machines that run, only one may have an address",
         )
 
@@ -81,21 +95,25 @@ def _wrong_claims(cluster: Cluster, claims: Mapping[str, Claim]) -> Iterator[Fin
             )
 
 
-def _missing_handshakes(statuses: Mapping[str, Any], claims: Mapping[str, Claim]) -> Iterator[Finding]:
-    reporters = defaultdict(list)
+def _check_handshakes(statuses: Mapping[str, Any], claims: Mapping[str, Claim]) -> Iterator[Finding]:
+    """Yield a finding for each node with which others have no recent WireGuard handshake. `statuses` has each
+    daemon's answer, by node.
+    """
+    reporters_by_peer = defaultdict(list)
     for node, status in statuses.items():
         for peer in status["withoutHandshake"]:
-            reporters[peer].append(node)
+            reporters_by_peer[peer].append(node)
 
     # A node that is cut off reports all others. Name it first, and then each pair only once.
-    named: set[tuple[str, str]] = set()
-    for peer in sorted(reporters, key=lambda peer: (-len(reporters[peer]), peer)):
-        nodes = [node for node in reporters[peer] if (node, peer) not in named]
-        named.update((peer, node) for node in nodes)
+    reported_pairs: set[tuple[str, str]] = set()
+    for peer in sorted(reporters_by_peer, key=lambda peer: (-len(reporters_by_peer[peer]), peer)):
+        nodes = [node for node in reporters_by_peer[peer] if (node, peer) not in reported_pairs]
+        reported_pairs.update((peer, node) for node in nodes)
         if not nodes:
             continue
 
-        if any(statuses.get(node, {}).get("mode") == "required" for node in (peer, *nodes)):
+        modes = [statuses.get(node, {}).get("mode") for node in (peer, *nodes)]
+        if "required" in modes:
             effect = "so their Pods cannot reach each other"
         else:
             effect = "so their traffic is not encrypted, and `required` would stop it"
@@ -104,5 +122,5 @@ def _missing_handshakes(statuses: Mapping[str, Any], claims: Mapping[str, Claim]
         else:
             advice = f"kubectl rollout status -n {SYSTEM} daemonset/{DAEMON}: {peer} has published no key"
         yield Finding(
-            f"node {peer} has no recent WireGuard handshake with {listed_nodes(nodes)}, {effect}", advice
+            f"node {peer} has no recent WireGuard handshake with {format_nodes(nodes)}, {effect}", advice
         )

@@ -10,11 +10,11 @@ from juneau.cli.kubectl.findings_report import UNSEEN, Fact
 from juneau.control.api.resources import DEFAULT_NAMESPACE
 from juneau.node import VXLAN_NOT_ENCRYPTED
 
-_NAMED: Final = 5
+_MAX_NAMED_NODES: Final = 5
 """The most nodes that one warning names."""
 
 
-def warnings(cluster: Cluster, required_on: Collection[str] = ()) -> Iterator[Fact]:
+def unencrypted_overlay_warnings(cluster: Cluster, required_on: Collection[str] = ()) -> Iterator[Fact]:
     """Yield a warning for the nodes whose daemons report in an Event that the overlay is not encrypted.
 
     This does not count as a problem, because the network between the nodes may itself be encrypted.
@@ -26,10 +26,11 @@ def warnings(cluster: Cluster, required_on: Collection[str] = ()) -> Iterator[Fa
     except Forbidden as error:
         yield UNSEEN, f"encryption between nodes: {error}"
         return
-    nodes: dict[str, set[str]] = {}
+
+    nodes_by_message: dict[str, set[str]] = {}
     for event in events:
         if event.get("reason") == VXLAN_NOT_ENCRYPTED and event["involvedObject"]["name"] not in required_on:
-            nodes.setdefault(event["message"], set()).add(event["involvedObject"]["name"])
-    for message, names in sorted(nodes.items()):
-        more = f" and {len(names) - _NAMED} more nodes" if len(names) > _NAMED else ""
-        yield "warning", f"on {', '.join(sorted(names)[:_NAMED])}{more}, {message}"
+            nodes_by_message.setdefault(event["message"], set()).add(event["involvedObject"]["name"])
+    for message, names in sorted(nodes_by_message.items()):
+        more = f" and {len(names) - _MAX_NAMED_NODES} more nodes" if len(names) > _MAX_NAMED_NODES else ""
+        yield "warning", f"on {', '.join(sorted(names)[:_MAX_NAMED_NODES])}{more}, {message}"

@@ -14,7 +14,7 @@ Fact: TypeAlias = tuple[str, str]
 """One line of a report, as a label and a text. Several facts may have the same label."""
 UNSEEN: Final = "not checked"
 """The label of a report line about checks that were skipped, because the user may not read their objects."""
-_NAMED_NODES: Final = 3
+_MAX_NAMED_NODES: Final = 3
 
 
 class Finding(NamedTuple):
@@ -31,32 +31,36 @@ class Finding(NamedTuple):
         return {"cause": self.cause, "advice": self.advice}
 
 
-def listed_nodes(nodes: Sequence[str]) -> str:
+def format_nodes(nodes: Sequence[str]) -> str:
+    """Return a phrase for a message, such as "node a" or "5 nodes (a, b, c, …)"."""
     if not nodes:
         return "no node"
     if len(nodes) == 1:
         return f"node {nodes[0]}"
-    more = ", …" if len(nodes) > _NAMED_NODES else ""
-    return f"{len(nodes)} nodes ({', '.join(nodes[:_NAMED_NODES])}{more})"
+    more = ", …" if len(nodes) > _MAX_NAMED_NODES else ""
+    return f"{len(nodes)} nodes ({', '.join(nodes[:_MAX_NAMED_NODES])}{more})"
 
 
-def report(facts: Iterable[Fact], findings: Iterable[Finding], output: Format) -> None:
+def print_report(facts: Iterable[Fact], findings: Iterable[Finding], output: Format) -> None:
     """Print the facts that have a text, and each distinct finding. Exit with 1 if there is a finding."""
-    rows = [fact for fact in facts if fact[1]]
-    found = list(dict.fromkeys(findings))
+    rows = [(label, text) for label, text in facts if text]
+    problems = list(dict.fromkeys(findings))
+
     if output is Format.json:
-        by_label: dict[str, list[str]] = {}
+        texts_by_label: dict[str, list[str]] = {}
         for label, text in rows:
-            by_label.setdefault(label, []).append(text)
-        emit_json({"facts": by_label, "problems": [each.to_json() for each in found]})
+            texts_by_label.setdefault(label, []).append(text)
+        emit_json({"facts": texts_by_label, "problems": [problem.to_json() for problem in problems]})
     else:
-        for cause, advice, *_ in found:
-            rows += [("", ""), ("cause", cause)]
-            if advice:
-                rows.append(("try", advice))
+        for problem in problems:
+            rows += [("", ""), ("cause", problem.cause)]  # after an empty line
+            if problem.advice:
+                rows.append(("try", problem.advice))
         print(*aligned([(label, printable(text)) for label, text in rows]), sep="\n")
-        where = " in the objects that you may read" if any(label == UNSEEN for label, _ in rows) else ""
-        if not found:
-            print(f"\nno problem found{where}")
-    if found:
+        if not problems:
+            has_skipped_checks = any(label == UNSEEN for label, _ in rows)
+            caveat = " in the objects that you may read" if has_skipped_checks else ""
+            print(f"\nno problem found{caveat}")
+
+    if problems:
         raise typer.Exit(FAILED)

@@ -12,8 +12,8 @@ from typing import Final
 from juneau.control.api.resources import BY_KIND, Key
 from juneau.model.dns_answer_source import DnsOrigin, OriginKind
 
-_WAITS: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet)")
-_ORIGINS: Final = {
+_AWAITED_OBJECT: Final = re.compile(r"\b([A-Z]\w+) (\S+) (?:is not ready|has no number yet)")
+_ORIGIN_PATTERNS: Final = {
     OriginKind.NOT_SYNCED: "none: this node has not read all objects",
     OriginKind.VPC_ENDPOINT: "VpcEndpoint ",
     OriginKind.CLUSTER_ZONE: "the cluster's",
@@ -24,25 +24,30 @@ _ORIGINS: Final = {
 }
 
 
-def awaited_by_route(message: str) -> Key | None:
+def parse_awaited_key(message: str) -> Key | None:
     """Return the key of the object that a dropping route waits for, or None if its status `message` names
     none. That is the last `KIND NAME` that precedes "is not ready" or "has no number yet" in a message that
     ends with ": see its conditions".
     """
-    named = _WAITS.findall(message) if message.endswith(": see its conditions") else []
-    return Key(*named[-1]) if named and named[-1][0] in BY_KIND else None
+    if not message.endswith(": see its conditions"):
+        return None
+    awaited_objects = _AWAITED_OBJECT.findall(message)
+    if not awaited_objects:
+        return None
+    kind, name = awaited_objects[-1]
+    return Key(kind, name) if kind in BY_KIND else None
 
 
-def dns_origins(source: str) -> list[DnsOrigin]:
+def parse_dns_origins(source: str) -> list[DnsOrigin]:
     """Parse `source`, the text in which a node says where a DNS answer came from, such as "DNSZone shop".
     Return the origin of the queried name and, if that is an alias, then the origin of its target.
     """
-    return [_dns_origin(text) for text in re.split(r"; for \S+: ", source, maxsplit=1)]
+    return [_parse_dns_origin(text) for text in re.split(r"; for \S+: ", source, maxsplit=1)]
 
 
-def _dns_origin(text: str) -> DnsOrigin:
-    for kind, pattern in _ORIGINS.items():
-        found = re.match(pattern, text)
-        if found:
-            return DnsOrigin(kind, text, *found.groups())
+def _parse_dns_origin(text: str) -> DnsOrigin:
+    for kind, pattern in _ORIGIN_PATTERNS.items():
+        match = re.match(pattern, text)
+        if match:
+            return DnsOrigin(kind, text, *match.groups())
     return DnsOrigin(OriginKind.UPSTREAM, text)

@@ -28,7 +28,7 @@ from juneau.control.api.resources import Pod, Resource, Service
 from juneau.control.api.resources.vpc_endpoint import POD_ADDRESSES
 from juneau.node.features.causes import Reason
 
-_IN_A_CLUSTER: Final = {
+_CLUSTER_COMMANDS: Final = {
     "juneau get": "kubectl get",
     "juneau describe": "kubectl juneau describe",
     "juneau dns query": "kubectl juneau dns query",
@@ -38,150 +38,169 @@ _IN_A_CLUSTER: Final = {
 """Maps each lab command that a node's trace result may recommend to the equivalent command for a cluster."""
 
 
-def check(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
+def check_object(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
     """Yield the problems that the checks for the object's kind find, whether or not they affect a particular
     connection.
     """
-    yield from condition_findings.deleted_in_use(resource)
+    yield from condition_findings.check_deleted_in_use(resource)
     match resource:
         case Pod():
-            yield from pod_checks.check(cluster, resource)
+            yield from pod_checks.check_pod(cluster, resource)
             yield from bandwidth_report.check_pod(resource)
         case Service():
-            yield from service_checks.check(cluster, resource)
+            yield from service_checks.check_service(cluster, resource)
         case res.Node():
-            yield from system_pod_checks.daemon(cluster, resource.name)
-            yield from system_pod_checks.stopped_rollout(cluster, resource.name)
+            yield from system_pod_checks.check_daemon(cluster, resource.name)
+            yield from system_pod_checks.check_rollout(cluster, resource.name)
             yield from virtual_service_checks.on_node(cluster, resource.name)
         case res.Vpc():
-            yield from condition_findings.not_ready(cluster, resource)
+            yield from condition_findings.check_ready(cluster, resource)
             yield from bandwidth_report.check_vpc(cluster, resource)
             yield from routed_subnet_report.check_vpc(cluster, resource)
         case res.Subnet():
-            yield from condition_findings.not_ready(cluster, resource)
+            yield from condition_findings.check_ready(cluster, resource)
             yield from virtual_service_checks.settings(resource)
             yield from virtual_service_checks.missing_addresses(resource)
             yield from virtual_service_checks.dns_aliases(cluster, resource)
             yield from routed_subnet_report.check_subnet(resource)
         case res.VpcEndpoint():
-            yield from _of_endpoint(cluster, resource)
+            yield from _check_endpoint(cluster, resource)
         case res.RouteTable() | res.TransitGatewayRouteTable():
-            yield from _of_table(cluster, resource)
+            yield from _check_route_table(cluster, resource)
         case res.AllocationPool():
-            yield from _of_pool(cluster, resource)
+            yield from _check_pool(cluster, resource)
         case res.NetworkInterface():
-            yield from condition_findings.not_ready(cluster, resource)
-            yield from condition_findings.not_allowed(resource, str(resource))
+            yield from condition_findings.check_ready(cluster, resource)
+            yield from condition_findings.check_namespace_allowed(resource, str(resource))
         case res.CustomResource():
-            yield from condition_findings.not_ready(cluster, resource)
+            yield from condition_findings.check_ready(cluster, resource)
 
 
-def _of_endpoint(cluster: Cluster, endpoint: res.VpcEndpoint) -> Iterator[Finding]:
-    yield from service_checks.of_endpoint(cluster, endpoint)
+def _check_endpoint(cluster: Cluster, endpoint: res.VpcEndpoint) -> Iterator[Finding]:
+    """Yield the problems of a VpcEndpoint."""
+    yield from service_checks.check_endpoint_ready(cluster, endpoint)
     yield from routed_subnet_report.check_endpoint(cluster, endpoint)
-    own = endpoint.status.condition(POD_ADDRESSES)
-    if own and own.status == "False":
-        yield condition_findings.from_message(str(endpoint), own.message)
-    changed = endpoint.status.condition(ADDRESS_KEPT)
-    if changed:
+    pod_addresses = endpoint.status.condition(POD_ADDRESSES)
+    if pod_addresses and pod_addresses.status == "False":
+        yield condition_findings.finding_from_message(str(endpoint), pod_addresses.message)
+    address_kept = endpoint.status.condition(ADDRESS_KEPT)
+    if address_kept:  # the condition exists only if the address has changed
         advice = "update its clients, and write the address that it shall have into spec.address"
-        yield Finding(f"{endpoint}: {changed.message}", advice)
+        yield Finding(f"{endpoint}: {address_kept.message}", advice)
 
 
-def _of_table(cluster: Cluster, table: condition_findings.AnyTable) -> Iterator[Finding]:
-    yield from condition_findings.not_ready(cluster, table)
+def _check_route_table(cluster: Cluster, table: condition_findings.AnyTable) -> Iterator[Finding]:
+    """Yield why a table is not ready, and each of its routes that drops packets by mistake."""
+    yield from condition_findings.check_ready(cluster, table)
     if condition_findings.is_outdated(table):
-        return
+        return  # the routes in its status may be outdated too
     for route in table.status.routes:
-        if route.state != "Active" and not condition_findings.drops_on_request(table, route):
-            yield condition_findings.of_route(cluster, table, route)
+        if route.state != "Active" and not condition_findings.is_intended_blackhole(table, route):
+            yield condition_findings.route_finding(cluster, table, route)
 
-    summary = table.status.condition("RoutesActive")
-    if summary and summary.reason in ("RouterNotReady", "RouterShadowed"):
-        dst, _, message = summary.message.partition(": ")
-        yield condition_findings.from_message(f"{table} has no router to or from {dst}", message)
+    # A route whose router has no ready Pod stays Active, so only this condition shows it.
+    routes_active = table.status.condition("RoutesActive")
+    if routes_active and routes_active.reason in ("RouterNotReady", "RouterShadowed"):
+        dst, _, message = routes_active.message.partition(": ")
+        yield condition_findings.finding_from_message(f"{table} has no router to or from {dst}", message)
 
 
-def _of_pool(cluster: Cluster, pool: res.AllocationPool) -> Iterator[Finding]:
+def _check_pool(cluster: Cluster, pool: res.AllocationPool) -> Iterator[Finding]:
+    """Yield why an AllocationPool is not ready. If it is full, name its owner, which the user knows."""
     ready = pool.status.condition("Ready")
-    what = ""
+    symptom = ""
     if pool.owners and ready and ready.reason == "Exhausted":
         owner = pool.owners[0]
-        what = f"{owner.kind} {owner.name} has no free address"
-    yield from condition_findings.not_ready(cluster, pool, what)
+        symptom = f"{owner.kind} {owner.name} has no free address"
+    yield from condition_findings.check_ready(cluster, pool, symptom)
 
 
-def of_node(cluster: Cluster, traced: Mapping[str, Any], addresses: Sequence[str] = ()) -> Finding:
-    """Return a finding with the cause and advice of the trace result `traced`. Lab commands in the advice are
+def finding_from_trace(
+    cluster: Cluster, trace_result: Mapping[str, Any], addresses: Sequence[str] = ()
+) -> Finding:
+    """Return a finding with the cause and advice of a node's trace result. Lab commands in the advice are
     replaced by those for a cluster. If a route drops the packet because it waits for an object, the finding
     adds why that object is not ready.
 
     `addresses` has the destination of the traced packet, and then its source.
     """
-    advice = traced["advice"]
-    for in_lab, here in _IN_A_CLUSTER.items():
-        advice = advice.replace(in_lab, here)
-    awaited = _awaited_by_blackhole(cluster, traced, addresses)
-    return condition_findings.followed(cluster, Finding(traced["cause"], advice), awaited)
+    advice = trace_result["advice"]
+    for lab_command, cluster_command in _CLUSTER_COMMANDS.items():
+        advice = advice.replace(lab_command, cluster_command)
+    awaited = _key_awaited_by_blackhole(cluster, trace_result, addresses)
+    return condition_findings.with_root_cause(cluster, Finding(trace_result["cause"], advice), awaited)
 
 
-def _awaited_by_blackhole(
-    cluster: Cluster, traced: Mapping[str, Any], addresses: Sequence[str]
+def _key_awaited_by_blackhole(
+    cluster: Cluster, trace_result: Mapping[str, Any], addresses: Sequence[str]
 ) -> res.Key | None:
     """If a route drops the traced packet or its reply because its target, such as a NATGateway, is not ready,
     return the key of that target. Otherwise return None. `addresses` has the packet's destination and source.
     """
-    if not traced.get("reason"):
-        return legacy_reason_codes.awaited_by_route(f"{traced['cause']}: {traced['advice']}")
-    table = _about(cluster, traced) if traced["reason"] == Reason.BLACKHOLE else None
-    if isinstance(table, condition_findings.AnyTable):
-        for address in map(IPv4Address, addresses):
-            matching: list[condition_findings.AnyRoute] = [
-                each for each in table.status.routes if address in each.dst
-            ]
-            route = max(matching, key=lambda each: each.dst.prefixlen, default=None)
-            if route is not None and route.state != "Active":
-                return condition_findings.awaited_by_route(cluster, table, route)
+    if not trace_result.get("reason"):  # a node of the 0.1.0 releases sends only text
+        return legacy_reason_codes.parse_awaited_key(f"{trace_result['cause']}: {trace_result['advice']}")
+    if trace_result["reason"] != Reason.BLACKHOLE:
+        return None
+    table = _blamed_object(cluster, trace_result)
+    if not isinstance(table, condition_findings.AnyTable):
+        return None
+
+    for address in map(IPv4Address, addresses):
+        matching_routes: list[condition_findings.AnyRoute] = [
+            route for route in table.status.routes if address in route.dst
+        ]
+        longest_match = max(matching_routes, key=lambda route: route.dst.prefixlen, default=None)
+        if longest_match is not None and longest_match.state != "Active":
+            return condition_findings.key_awaited_by_route(cluster, table, longest_match)
     return None
 
 
-def _about(cluster: Cluster, traced: Mapping[str, Any]) -> Resource | None:
-    kind, *name = traced.get("about") or [""]
-    return cluster.get(res.BY_KIND[kind], *name) if kind else None
+def _blamed_object(cluster: Cluster, trace_result: Mapping[str, Any]) -> Resource | None:
+    """Return the object that a node's trace result names as the cause, or None if there is none."""
+    about = trace_result.get("about")
+    if not about or not about[0]:
+        return None
+    kind, *name_and_namespace = about
+    return cluster.get(res.BY_KIND[kind], *name_and_namespace)
 
 
-def root_causes(
-    cluster: Cluster, vpc: str, node: str, traced: Mapping[str, Any], target: str = ""
+def find_root_causes(
+    cluster: Cluster, vpc: str, node: str, trace_result: Mapping[str, Any], target: str = ""
 ) -> list[Finding]:
     """Return the problems of objects that explain the cause in a node's trace result.
 
     Other problems of the same objects are left out. `vpc` is the client's Vpc, and `node` is the node that
     has traced. If a packet was traced, `target` is its destination as ADDRESS:PORT/PROTOCOL.
     """
-    about = _about(cluster, traced)
+    blamed = _blamed_object(cluster, trace_result)
     address, _, port = target.partition(":")
-    match traced.get("reason"), about:
+    match trace_result.get("reason"), blamed:
         case Reason.NO_BACKEND, Service() as service:
-            return list(service_checks.backends(cluster, service, port))
+            return list(service_checks.check_backends(cluster, service, port))
         case Reason.DENIED, Service() as service:
-            return service_checks.closed_by_mistake(cluster, service, vpc)
+            return service_checks.find_access_mistakes(cluster, service, vpc)
         case Reason.NOT_READY, Pod() as pod:
-            found = [*pod_checks.no_address(cluster, pod), *pod_checks.disconnected(cluster, pod)]
-            return found or list(pod_checks.not_started(cluster, pod))
+            findings = [*pod_checks.check_address(cluster, pod), *pod_checks.check_interface(cluster, pod)]
+            return findings or list(pod_checks.check_started(cluster, pod))
         case Reason.NOT_READY, res.Vpc() as provider:  # the node has no SNAT address in this provider Vpc
             attachments = cluster.objects.referring(res.ServiceNATAttachment, provider)
-            waiting: list[Resource] = [each for each in attachments if each.spec.node_name == node]
-            return _not_ready(cluster, [provider]) or _not_ready(cluster, waiting)
+            node_attachments: list[Resource] = [
+                attachment for attachment in attachments if attachment.spec.node_name == node
+            ]
+            return _check_all_ready(cluster, [provider]) or _check_all_ready(cluster, node_attachments)
         case Reason.NOT_READY, Resource() as other:
-            return _not_ready(cluster, [other])
+            return _check_all_ready(cluster, [other])
         case Reason.NO_ATTACHMENT, res.Vpc() as peer:
-            return _not_ready(cluster, [*cluster.objects.referring(res.TransitGatewayAttachment, peer)])
+            return _check_all_ready(cluster, [*cluster.objects.referring(res.TransitGatewayAttachment, peer)])
         case Reason.NO_SUBNET, _:
-            return _not_ready(
-                cluster, [s for s in cluster.all(res.Subnet) if IPv4Address(address) in s.spec.cidr]
+            return _check_all_ready(
+                cluster,
+                [subnet for subnet in cluster.all(res.Subnet) if IPv4Address(address) in subnet.spec.cidr],
             )
     return []
 
 
-def _not_ready(cluster: Cluster, resources: list[Resource]) -> list[Finding]:
-    return [finding for each in resources for finding in condition_findings.not_ready(cluster, each)]
+def _check_all_ready(cluster: Cluster, resources: list[Resource]) -> list[Finding]:
+    return [
+        finding for resource in resources for finding in condition_findings.check_ready(cluster, resource)
+    ]

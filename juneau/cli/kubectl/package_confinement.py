@@ -9,21 +9,24 @@ from juneau.cli.kubectl.findings_report import UNSEEN, Fact
 from juneau.describers import CONFIG_MAP, NO_LANDLOCK
 
 
-def warnings(cluster: Cluster) -> Iterator[Fact]:
+def confinement_warnings(cluster: Cluster) -> Iterator[Fact]:
+    """Yield a warning for each Pod of the controller or the webhook that lacks Landlock, and so cannot keep
+    third-party packages from its token. These Pods record that in a ConfigMap.
+    """
     try:
         config_maps = cluster.items("configmaps", f"--namespace={SYSTEM}")
     except Forbidden as error:
         yield UNSEEN, f"whether third-party packages are confined: {error}"
         return
 
-    data_by_name = {each["metadata"]["name"]: each.get("data") or {} for each in config_maps}
-    for part in ("controller", "webhook"):
-        data = data_by_name.get(CONFIG_MAP.format(part), {})
-        for pod in cluster.own_pods(f"juneau-{part}"):  # the ConfigMap also has Pods that are gone
+    data_by_name = {item["metadata"]["name"]: item.get("data") or {} for item in config_maps}
+    for component in ("controller", "webhook"):
+        data = data_by_name.get(CONFIG_MAP.format(component), {})
+        for pod in cluster.own_pods(f"juneau-{component}"):  # the ConfigMap also has Pods that are gone
             _, _, cause = data.get(NO_LANDLOCK + pod.name, "").partition(" ")
             if cause:
                 text = (
                     f"third-party packages can read the token of {pod}, because it has no Landlock on node"
-                    f" {pod.spec.node_name}: {cause} (enable it there, or set {part}.nodeSelector)"
+                    f" {pod.spec.node_name}: {cause} (enable it there, or set {component}.nodeSelector)"
                 )
                 yield "warning", text

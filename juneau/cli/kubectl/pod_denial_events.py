@@ -12,15 +12,15 @@ from juneau.control.api.resources import Pod
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.model.netpol.denial_event_reasons import REASONS
 
-_LISTED: Final = 5
+_MAX_LISTED_EVENTS: Final = 5
 
 
-def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+def denial_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     """Yield the last five Events about traffic of the Pod that network policies have denied. They are report
     lines and not problems, because a denial may be intended.
     """
     if pod.subnet == DEFAULT_SUBNET:
         return
-    events = [each for each in pod_checks.warning_events(cluster, pod) if each.get("reason") in REASONS]
-    for event in events[-_LISTED:]:
+    events = [event for event in pod_checks.warning_events(cluster, pod) if event.get("reason") in REASONS]
+    for event in events[-_MAX_LISTED_EVENTS:]:
         yield "event", f"{event['eventTime'][:19]}Z {event['message']}"

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, Final
 
 from juneau.control.api.discovery.table_row_formatter import values_at_path
 from juneau.control.api.resources import Pod
 
-_REASONS: Final = (
+_REASON_PATHS: Final = (
     '.conditions[?(@.type=="PodScheduled")].reason',
     ".initContainerStatuses[*].state.waiting.reason",
     ".containerStatuses[*].state.waiting.reason",
@@ -16,42 +15,47 @@ _REASONS: Final = (
 )
 
 
-def state(pod: Pod) -> str:
+def summarize_pod_state(pod: Pod) -> str:
     """Return the Pod's state in a few words, such as "ready", "terminating" or "ImagePullBackOff"."""
     if pod.is_deleted and not pod.has_ended:
         return "terminating"
     if pod.is_ready:
         return "ready"
+
+    # The most specific reason is that of the scheduler or of a container, such as "ImagePullBackOff".
     status = pod.status.model_dump(by_alias=True)
-    reasons = (str(reason) for path in _REASONS for reason in values_at_path(status, path) if reason)
-    others = _not_ready(pod, status) if pod.status.phase == "Running" else iter(())
-    return next(reasons, "") or next(others, pod.status.phase)
+    for path in _REASON_PATHS:
+        for reason in values_at_path(status, path):
+            if reason:
+                return str(reason)
+    if pod.status.phase == "Running":
+        return _why_not_ready(pod, status)
+    return pod.status.phase
 
 
-def containers(pod: Pod) -> list[dict[str, Any]]:
+def containers_and_sidecars(pod: Pod) -> list[dict[str, Any]]:
     """Return the Pod's containers and native sidecars, as dictionaries with the API's field names."""
     spec = pod.spec.model_dump(by_alias=True)
-    return [*spec["containers"], *(c for c in spec["initContainers"] if c.get("restartPolicy") == "Always")]
+    sidecars = [
+        container for container in spec["initContainers"] if container.get("restartPolicy") == "Always"
+    ]
+    return [*spec["containers"], *sidecars]
 
 
-def _not_ready(pod: Pod, status: dict[str, Any]) -> Iterator[str]:
-    found = {
-        each["name"]: each
-        for each in (*_list(status, "containerStatuses"), *_list(status, "initContainerStatuses"))
-    }
-    for container in containers(pod):
+def _why_not_ready(pod: Pod, status: dict[str, Any]) -> str:
+    """Return why a running Pod is not ready. `status` is its status, with the API's field names."""
+    statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
+    status_by_name = {container_status["name"]: container_status for container_status in statuses}
+    for container in containers_and_sidecars(pod):
         name = container["name"]
-        seen = found.get(name, {})
-        if seen.get("started") is False and container.get("startupProbe"):
-            yield f"container {name} has not passed its startup probe"
-        elif seen.get("ready") is False and container.get("readinessProbe"):
-            yield f"container {name} does not pass its readiness probe"
-    ready = next((each for each in pod.status.conditions if each.type == "Ready"), None)
-    if ready is None:
-        yield "not ready"
-    else:
-        yield ready.message or ready.reason or "not ready"
+        container_status = status_by_name.get(name, {})
+        if container_status.get("started") is False and container.get("startupProbe"):
+            return f"container {name} has not passed its startup probe"
+        if container_status.get("ready") is False and container.get("readinessProbe"):
+            return f"container {name} does not pass its readiness probe"
 
-
-def _list(status: dict[str, Any], field: str) -> list[dict[str, Any]]:
-    return list(status.get(field) or ())
+    # No probe is at fault, so use what the kubelet says.
+    for condition in pod.status.conditions:
+        if condition.type == "Ready":
+            return condition.message or condition.reason or "not ready"
+    return "not ready"

@@ -15,16 +15,20 @@ _CONTAINER: Final = "spec.initContainers{init-image}"
 """The container of the chart's preflight.yaml, as the kubelet names it in an Event."""
 
 
-def warnings(cluster: Cluster) -> Iterator[Fact]:
-    """Yield at most one. It is no problem of the running installation, and may be corrected by now."""
+def init_image_warnings(cluster: Cluster) -> Iterator[Fact]:
+    """Yield one warning if Events show that a node could not run `initImage` before a recent upgrade.
+
+    It is not a finding, because the running installation is not affected, and the image may be corrected by
+    now.
+    """
     try:
         events = cluster.items("events", f"--namespace={SYSTEM}", "--field-selector=type=Warning")
     except Forbidden as error:
         yield UNSEEN, f"Events of the last upgrade: {error}"
         return
 
-    failures = [each for each in events if each.get("involvedObject", {}).get("fieldPath") == _CONTAINER]
+    failures = [event for event in events if event.get("involvedObject", {}).get("fieldPath") == _CONTAINER]
     if failures:
         # The longest names the image and the cause; others say only `Error: ErrImagePull`.
-        message = max((each.get("message", "") for each in failures), key=len)
+        message = max((event.get("message", "") for event in failures), key=len)
         yield "warning", f"before a recent upgrade, a node could not run the chart's initImage: {message}"

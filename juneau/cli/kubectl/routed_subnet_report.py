@@ -16,69 +16,81 @@ from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
 
 def is_in_routed_cidr(cluster: Cluster, pod: Pod) -> bool:
+    """Return whether the Pod's Subnet lies in a range that the cluster network routes to juneau."""
     subnet = cluster.get(Subnet, pod.subnet)
-    routed = routed_subnets.routed_cidrs(cluster.objects)
-    return subnet is not None and any(map(subnet.spec.cidr.subnet_of, routed))
+    routed_cidrs = routed_subnets.routed_cidrs(cluster.objects)
+    return subnet is not None and any(subnet.spec.cidr.subnet_of(cidr) for cidr in routed_cidrs)
 
 
 def serves_cluster_ip(cluster: Cluster, service: Service, port: int) -> bool:
+    """Return whether the cluster network reaches a port of a Vpc's Service at its ClusterIP. A VpcEndpoint
+    can open that way, and so can the Subnet of one of its backends.
+    """
     cluster.all(VpcEndpoint)  # loads them into `cluster.objects`
-    endpoints = cluster.objects.referring(VpcEndpoint, service)
-    if any(each.spec.serve_cluster_ip and each.status.is_true("ServiceAccepted") for each in endpoints):
-        return True
-    return any(subnet and subnet.spec.serve_cluster_ips for subnet in _open_subnets(cluster, service, port))
+    for endpoint in cluster.objects.referring(VpcEndpoint, service):
+        if endpoint.spec.serve_cluster_ip and endpoint.status.is_true("ServiceAccepted"):
+            return True
+    subnets = _backend_subnets_if_open(cluster, service, port)
+    return any(subnet and subnet.spec.serve_cluster_ips for subnet in subnets)
 
 
 def serves_backends(cluster: Cluster, service: Service, port: int) -> bool:
     """Return whether the cluster network reaches each Pod behind a port of the Service at its own address."""
-    subnets = list(_open_subnets(cluster, service, port))
+    subnets = list(_backend_subnets_if_open(cluster, service, port))
     return bool(subnets) and all(subnets)
 
 
-def _open_subnets(cluster: Cluster, service: Service, port: int) -> Iterator[Subnet | None]:
+def _backend_subnets_if_open(cluster: Cluster, service: Service, port: int) -> Iterator[Subnet | None]:
     """Yield the Subnet of each Pod behind a port of the Service, or None if the target port is closed."""
-    wanted = next((each for each in service.spec.ports if (each.port, each.protocol) == (port, "TCP")), None)
-    for pod in cluster.selected(service):
-        if wanted and not pod.has_ended:
+    tcp_ports = (declared for declared in service.spec.ports if declared.protocol == "TCP")
+    service_port = next((declared for declared in tcp_ports if declared.port == port), None)
+    for pod in cluster.selected_pods(service):
+        if service_port and not pod.has_ended:
             subnet = cluster.get(Subnet, pod.subnet)
-            yield subnet if service_exposure.target_port(pod, wanted) in _open_ports(subnet) else None
+            is_open = service_exposure.target_port(pod, service_port) in _open_cluster_ports(subnet)
+            yield subnet if is_open else None
 
 
-def _open_ports(subnet: Subnet | None) -> tuple[int, ...]:
+def _open_cluster_ports(subnet: Subnet | None) -> tuple[int, ...]:
+    """Return the ports at which the cluster network reaches a Subnet's Pods. They open once it is routed."""
     return subnet.spec.cluster_ports if subnet and subnet.status.is_true(ROUTED) else ()
 
 
-def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+def pod_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     if pod.subnet != DEFAULT_SUBNET:
-        yield from of_subnet(cluster, cluster.get(Subnet, pod.subnet))
+        yield from subnet_facts(cluster, cluster.get(Subnet, pod.subnet))
 
 
-def of_subnet(cluster: Cluster, subnet: Subnet | None) -> Iterator[Fact]:
+def subnet_facts(cluster: Cluster, subnet: Subnet | None) -> Iterator[Fact]:
+    """Yield report lines with a Subnet's `clusterPorts`, and with the source addresses that their clients
+    get.
+    """
     if subnet is None or not subnet.spec.cluster_ports:
         return
 
     ports = ", ".join(map(str, subnet.spec.cluster_ports))
-    if not _open_ports(subnet):
+    if not _open_cluster_ports(subnet):
         yield "cluster ports", f"{ports}: closed, until the condition {ROUTED} of {subnet} is True"
         return
 
-    also = ", also through ClusterIPs" if subnet.spec.serve_cluster_ips else ""
-    yield "cluster ports", f"{ports}: open to ordinary Pods and nodes{also}"
+    cluster_ip_note = ", also through ClusterIPs" if subnet.spec.serve_cluster_ips else ""
+    yield "cluster ports", f"{ports}: open to ordinary Pods and nodes{cluster_ip_note}"
     vpc = cluster.get(Vpc, subnet.spec.vpc)
-    source = cluster.get(Subnet, vpc.spec.nat_source_subnet) if vpc else None
-    if source:
-        yield "snat", f"clients of cluster ports: into {source.spec.cidr}, which only an ipBlock matches"
+    snat_subnet = cluster.get(Subnet, vpc.spec.nat_source_subnet) if vpc else None
+    if snat_subnet:
+        yield "snat", f"clients of cluster ports: into {snat_subnet.spec.cidr}, which only an ipBlock matches"
 
 
-def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
+def vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
+    """Yield report lines with a Vpc's routed CIDRs, and with its Subnets that the cluster network reaches."""
     yield "routed cidrs", ", ".join(map(str, vpc.spec.routed_cidrs))
-    if vpc.name == DEFAULT_VPC:
+    if vpc.name == DEFAULT_VPC:  # it stands for the cluster network, so list the Subnets of all Vpcs
         subnets = list(routed_subnets.subnets_in(cluster.objects, *vpc.spec.routed_cidrs))
     else:
-        subnets = [each for each in cluster.objects.referring(Subnet, vpc) if _open_ports(each)]
+        subnets = [subnet for subnet in cluster.objects.referring(Subnet, vpc) if _open_cluster_ports(subnet)]
 
     for subnet in subnets:
-        ports = ", ".join(map(str, _open_ports(subnet))) or "none"
+        ports = ", ".join(map(str, _open_cluster_ports(subnet))) or "none"
         yield (
             "routed subnet",
             f"{subnet.name}, {subnet.spec.cidr} in Vpc {subnet.spec.vpc}; open ports: {ports}",
@@ -88,7 +100,9 @@ def of_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
 def check_subnet(subnet: Subnet) -> Iterator[Finding]:
     routed = subnet.status.condition(ROUTED)
     if subnet.spec.cluster_ports and routed and routed.status != "True":
-        yield condition_findings.from_message(f"the clusterPorts of {subnet} are closed", routed.message)
+        yield condition_findings.finding_from_message(
+            f"the clusterPorts of {subnet} are closed", routed.message
+        )
 
 
 def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:

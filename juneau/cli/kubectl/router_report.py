@@ -13,29 +13,32 @@ from juneau.control.api.resources import EndpointSlice, Pod, ResolvedRoute, Rout
 from juneau.node.features.causes.explain_route_lookup import longest
 
 
-def of_table(cluster: Cluster, table: RouteTable | None) -> Iterator[Fact]:
+def table_facts(cluster: Cluster, table: RouteTable | None) -> Iterator[Fact]:
+    """Yield a report line for each active route of the table that leads to a router Pod."""
     for route in table.status.routes if table else ():
         if route.via.router and route.state == "Active":
-            pod = _router(cluster, route) or "no Pod"
+            pod = _active_router_pod(cluster, route) or "no Pod"
             yield "router", f"{pod} of Service {route.via.router} forwards to and from {route.dst}"
 
 
-def of_service(cluster: Cluster, service: Service) -> Iterator[Fact]:
+def service_facts(cluster: Cluster, service: Service) -> Iterator[Fact]:
+    """Yield a report line for each active route that uses this Service as its router."""
     # Only from the cache: a tenant may not read RouteTables, and most Services have nothing to show.
     for table in cluster.objects.referring(RouteTable, service):
         for route in table.status.routes:
             if route.via.router and route.via.router.key == service.key and route.state == "Active":
-                pod = _router(cluster, route) or "no Pod"
+                pod = _active_router_pod(cluster, route) or "no Pod"
                 yield "router for", f"{route.dst} in {table}; {pod} is active"
 
 
-def of_pod(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+def pod_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+    """Yield a report line for each active route whose router is a Service that selects this Pod."""
     for service in cluster.objects.inside(Service, pod.namespace):
         if service.selects(pod):
-            yield from of_service(cluster, service)
+            yield from service_facts(cluster, service)
 
 
-def router_for(cluster: Cluster, table: RouteTable, address: IPv4Address) -> Pod | Finding | None:
+def find_router_for(cluster: Cluster, table: RouteTable, address: IPv4Address) -> Pod | Finding | None:
     """Return the router to which the table leads an address, or why its route has none. Return None if the
     address has no route of the type `router`.
     """
@@ -43,27 +46,30 @@ def router_for(cluster: Cluster, table: RouteTable, address: IPv4Address) -> Pod
     if route is None or route.via.type != "router":
         return None
     if route.state != "Active":
-        return condition_findings.of_route(cluster, table, route)
-    if pod := _router(cluster, route):
+        return condition_findings.route_finding(cluster, table, route)
+    if pod := _active_router_pod(cluster, route):
         return pod
 
     cause = f"Service {route.via.router}, the router for {route.dst}, has no ready Pod"
-    service = _service(cluster, route)
-    why = next(service_checks.backends(cluster, service), None) if service else None
-    return Finding(f"{cause}: {why.cause}", why.advice) if why else Finding(cause, "describe that Service")
+    service = _router_service(cluster, route)
+    backend_problem = next(service_checks.check_backends(cluster, service), None) if service else None
+    if backend_problem:
+        return Finding(f"{cause}: {backend_problem.cause}", backend_problem.advice)
+    return Finding(cause, "describe that Service")
 
 
-def _service(cluster: Cluster, route: ResolvedRoute) -> Service | None:
-    named = route.via.router
-    return cluster.get(Service, named.name, named.namespace) if named else None
+def _router_service(cluster: Cluster, route: ResolvedRoute) -> Service | None:
+    reference = route.via.router
+    return cluster.get(Service, reference.name, reference.namespace) if reference else None
 
 
-def _router(cluster: Cluster, route: ResolvedRoute) -> Pod | None:
-    service = _service(cluster, route)
+def _active_router_pod(cluster: Cluster, route: ResolvedRoute) -> Pod | None:
+    """Return the Pod that forwards the packets of a route to a router, or None if no Pod does."""
+    service = _router_service(cluster, route)
     if service is None:
         return None
 
-    # A client with limited permissions reads each kind on demand.
+    # Load what `active_pod` needs into the cache. A client with limited permissions reads only on demand.
     cluster.all(Subnet)
     cluster.all(EndpointSlice, service.namespace)
     key = active_pod(cluster.objects, service)

@@ -20,8 +20,8 @@ from juneau.cli.kubectl.cluster_client import (
     Cluster,
     ClusterError,
     NoSuchKind,
-    for_each,
-    full_name,
+    call_in_parallel,
+    kubectl_resource_name,
 )
 from juneau.control.api.discovery.table_row_formatter import values_at_path
 from juneau.control.api.resources import ALL, ANNOTATION, API_VERSION, Pod, Resource
@@ -43,86 +43,104 @@ _TRACEBACK: Final = re.compile(
 )
 
 
-def write(cluster: Cluster, file: IO[bytes]) -> list[str]:
+def write_sysdump(cluster: Cluster, file: IO[bytes]) -> list[str]:
     """Write the sysdump to `file` as a ZIP archive. Return a message for each entry that could not be
     collected; the archive has these in errors.txt.
     """
-    sources = dict(_sources(cluster))
-    found = for_each(list(sources), lambda name: sources[name]())
-    found |= for_each(["audit.json"], lambda _: _audit(cluster))
-    errors = [f"{name}: {each}" for name, each in found.items() if isinstance(each, ClusterError)]
+    collectors = dict(_archive_entries(cluster))
+    contents = call_in_parallel(list(collectors), lambda name: collectors[name]())
+    # The audit replaces the client's cache, so it must not run beside the others.
+    contents |= call_in_parallel(["audit.json"], lambda _: _audit_as_json(cluster))
+
+    errors = [f"{name}: {content}" for name, content in contents.items() if isinstance(content, ClusterError)]
+    contents["errors.txt"] = "\n".join(errors)
     with ZipFile(file, "w", ZIP_DEFLATED) as archive:
-        for name, each in (found | {"errors.txt": "\n".join(errors)}).items():
-            if not isinstance(each, ClusterError):
-                archive.writestr(name, each if isinstance(each, str) else json.dumps(each, indent=2))
+        for name, content in contents.items():
+            if isinstance(content, str):
+                archive.writestr(name, content)
+            elif not isinstance(content, ClusterError):
+                archive.writestr(name, json.dumps(content, indent=2))
     return errors
 
 
-def _audit(cluster: Cluster) -> list[object]:
+def _audit_as_json(cluster: Cluster) -> list[object]:
     _, findings = describe.audit_with_cni(cluster)
-    return [each.to_json() for each in findings]
+    return [finding.to_json() for finding in findings]
 
 
-def _sources(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
+def _archive_entries(cluster: Cluster) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yield the name of each file of the archive, with a function that collects its content."""
     yield "versions.txt", lambda: f"kubectl juneau: {__version__}\n{cluster.kubectl('version')}"
-    yield "events.json", partial(_events, cluster)
+    yield "events.json", partial(_read_events, cluster)
     for kind in ALL:
-        yield f"objects/{kind.plural}.json", partial(_objects, cluster, kind)
+        yield f"objects/{kind.plural}.json", partial(_read_objects, cluster, kind)
     for pod in cluster.all(Pod, SYSTEM):
-        yield f"logs/{pod.name}.log", partial(_log, cluster, pod)
+        yield f"logs/{pod.name}.log", partial(_read_log, cluster, pod)
         if any(values_at_path(pod.to_json(), ".status.containerStatuses[*].restartCount")):
-            yield f"logs/{pod.name}.previous.log", partial(_log, cluster, pod, "--previous")
+            yield f"logs/{pod.name}.previous.log", partial(_read_log, cluster, pod, "--previous")
     for node in {pod.spec.node_name for pod in cluster.own_pods(DAEMON)} - {""}:
-        for what in ("progress", "drops", "denials", "flows", "listeners"):
-            yield f"nodes/{node}/{what}.json", partial(cluster.ask, node, what)
+        for topic in ("progress", "drops", "denials", "flows", "listeners"):
+            yield f"nodes/{node}/{topic}.json", partial(cluster.ask, node, topic)
 
 
-def _objects(cluster: Cluster, kind: type[Resource]) -> list[dict[str, Any]]:
+def _read_objects(cluster: Cluster, kind: type[Resource]) -> list[dict[str, Any]]:
     try:
-        return list(map(without_secrets, cluster.items(full_name(kind), "--all-namespaces")))
+        return list(map(without_secrets, cluster.items(kubectl_resource_name(kind), "--all-namespaces")))
     except NoSuchKind:
-        if kind.optional_versions:
+        if kind.optional_versions:  # another project's CRD, which need not be installed
             return []
         raise
 
 
 def without_secrets(item: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of an object's JSON without the fields in which users may have written a password."""
     annotations = item["metadata"].get("annotations", {})
-    kept = {key: value if key.startswith(ANNOTATION) else _LEFT_OUT for key, value in annotations.items()}
-    item = item | {"metadata": _only(item["metadata"], _METADATA) | {"annotations": kept}}
+    redacted_annotations = {
+        key: value if key.startswith(ANNOTATION) else _LEFT_OUT for key, value in annotations.items()
+    }
+    metadata = _pick_fields(item["metadata"], _METADATA) | {"annotations": redacted_annotations}
+    item = item | {"metadata": metadata}
+
     spec = item.get("spec", {})
     status = item.get("status", {})
-    if item["kind"] == "Pod":
-        item["spec"] = _only(spec, _POD_SPEC) | _each(spec, "containers", "name image ports")
-        item["status"] = _only(status, "phase podIP hostIP") | _each(
-            status, "conditions", "type status reason"
+    if item["kind"] == "Pod":  # its variables, arguments and messages are free text
+        item["spec"] = _pick_fields(spec, _POD_SPEC) | _pick_in_list(spec, "containers", "name image ports")
+        item["status"] = (
+            _pick_fields(status, "phase podIP hostIP")
+            | _pick_in_list(status, "conditions", "type status reason")
+            | _pick_in_list(status, "containerStatuses", "name ready restartCount imageID")
         )
-        item["status"] |= _each(status, "containerStatuses", "name ready restartCount imageID")
     elif spec.get("virtualServices"):
-        services = spec["virtualServices"]
-        item["spec"] = spec | {"virtualServices": {name: _settings(name, s) for name, s in services.items()}}
+        services = {
+            name: _redact_settings(name, settings) for name, settings in spec["virtualServices"].items()
+        }
+        item["spec"] = spec | {"virtualServices": services}
     return item
 
 
-def _settings(service: str, settings: dict[str, Any]) -> dict[str, Any]:
-    is_plain = service in _PLAIN_SETTINGS
-    return {key: each if is_plain or isinstance(each, bool) else _LEFT_OUT for key, each in settings.items()}
+def _redact_settings(service: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """Return a service's settings without the values that may be secret. Booleans are safe."""
+    if service in _PLAIN_SETTINGS:
+        return dict(settings)
+    return {key: value if isinstance(value, bool) else _LEFT_OUT for key, value in settings.items()}
 
 
-def _only(fields: dict[str, Any], names: str) -> dict[str, Any]:
+def _pick_fields(fields: dict[str, Any], names: str) -> dict[str, Any]:
+    """Return those of `fields` whose names are in `names`, a text with spaces between the names."""
     return {name: fields[name] for name in names.split() if name in fields}
 
 
-def _each(fields: dict[str, Any], key: str, names: str) -> dict[str, Any]:
-    return {key: [_only(each, names) for each in fields.get(key, ())]}
+def _pick_in_list(fields: dict[str, Any], key: str, names: str) -> dict[str, Any]:
+    """Return a dict with only the list `fields[key]`, whose items keep only the fields in `names`."""
+    return {key: [_pick_fields(item, names) for item in fields.get(key, ())]}
 
 
-def _events(cluster: Cluster) -> list[dict[str, Any]]:
+def _read_events(cluster: Cluster) -> list[dict[str, Any]]:
     """Return the Events about juneau's kinds, those of its namespace, and those about Pod sandboxes that
     failed to start. Others are left out, because they may quote the output of probes and hooks.
     """
     return [
-        _only(event, "involvedObject type reason message count lastTimestamp eventTime")
+        _pick_fields(event, "involvedObject type reason message count lastTimestamp eventTime")
         for event in cluster.items("events", "--all-namespaces")
         if event["involvedObject"].get("apiVersion") == API_VERSION
         or event["metadata"]["namespace"] == SYSTEM
@@ -130,26 +148,26 @@ def _events(cluster: Cluster) -> list[dict[str, Any]]:
     ]
 
 
-def _log(cluster: Cluster, pod: Pod, *options: str) -> str:
+def _read_log(cluster: Cluster, pod: Pod, *options: str) -> str:
     text = cluster.kubectl("logs", f"--namespace={SYSTEM}", pod.name, f"--tail={_LOG_LINES}", *options)
-    return "".join(f"{line}\n" for line in own_lines(text))
+    return "".join(f"{line}\n" for line in filter_log_lines(text))
 
 
-def own_lines(log: str) -> Iterator[str]:
+def filter_log_lines(log: str) -> Iterator[str]:
     """Yield the log records of juneau's node daemon, control plane, packet plane, DNS and NTP, and the frames
     and exception types of tracebacks.
 
     All other lines are left out, because services may log what Pods send. A last line counts them.
     """
-    others = 0
+    left_out_count = 0
     for line in log.splitlines():
         if _OWN_RECORD.match(line):
             yield line
             continue
-        found = _TRACEBACK.match(line)
-        if found:
-            yield found[0]
+        traceback_part = _TRACEBACK.match(line)
+        if traceback_part:
+            yield traceback_part[0]
         else:
-            others += 1
-    if others:
-        yield f"({others} other lines were left out)"
+            left_out_count += 1
+    if left_out_count:
+        yield f"({left_out_count} other lines were left out)"

@@ -36,7 +36,7 @@ def missing_addresses(subnet: Subnet) -> Iterator[Finding]:
     if ready is None or ready.reason != SERVICE_WITHOUT_ADDRESS:
         return
     for message in ready.message.split("; "):
-        yield condition_findings.from_message(str(subnet), message)
+        yield condition_findings.finding_from_message(str(subnet), message)
 
 
 def dns_aliases(cluster: Cluster, subnet: Subnet) -> Iterator[Finding]:

@@ -41,9 +41,12 @@ def test_each_plugin_is_named_once_with_its_nodes(interface, plugin):
             run_inside(namespaces.path(name), lambda node=node: wireguard_bypass_warning.check(events, node))
     finally:
         namespaces.remove(name)
-    found = [(label, text.partition(" encrypts")[0]) for label, text in encryption_warning.warnings(cluster)]
+    found = [
+        (label, text.partition(" encrypts")[0])
+        for label, text in encryption_warning.unencrypted_overlay_warnings(cluster)
+    ]
     assert found == ([("warning", f"on a, b, c, d, e and 2 more nodes, {plugin}")] if plugin else [])
-    assert list(encryption_warning.warnings(cluster, required_on=list("abcdefg"))) == []
+    assert list(encryption_warning.unencrypted_overlay_warnings(cluster, required_on=list("abcdefg"))) == []
 
 
 @pytest.mark.root
@@ -62,4 +65,4 @@ def test_a_user_who_may_not_read_events_is_told_so():
             raise Forbidden("you lack a permission")
 
     expected = [("not checked", "encryption between nodes: you lack a permission")]
-    assert list(encryption_warning.warnings(Restricted())) == expected
+    assert list(encryption_warning.unencrypted_overlay_warnings(Restricted())) == expected
