@@ -289,7 +289,7 @@ def _in_lab(
     options = ServiceOptions()
     if service.offset == addressing.DNS:
         # One process serves an address, so the handler gets no worker. It runs here, beside DNS, because
-        # it may rely on having no sandbox (decision 0105).
+        # it may rely on having no sandbox (decision 0058).
         in_this_process = own_services()
         in_workers = [service]
     else:

@@ -69,7 +69,7 @@ class Node:
         self.has_synced = False
         """Whether the first `sync` has completed."""
 
-        # In a cluster, all services run in other processes, and `services` is empty (decision 0105). The
+        # In a cluster, all services run in other processes, and `services` is empty (decision 0058). The
         # registry here still records the addresses of all of them.
         self._loop = asyncio.get_running_loop()
         self.stacks = Stacks(

@@ -1,5 +1,9 @@
 """Relays between a terminal of the user and the pseudoterminal that the command gets in its place.
 
+Job control applies only to a process's controlling terminal. The command is in another session, so with a
+descriptor of the user's terminal, it could read that terminal from the background. Each terminal among its
+descriptors is therefore replaced by a pseudoterminal, as sudo's `use_pty` does.
+
 Output is always relayed. Input is relayed only while the terminal is *attached*: juneau is in its foreground,
 and the command wants input. The terminal is then raw, and the pseudoterminal's line discipline does the work.
 In a pipeline, the command wants input once it waits in a read of the pseudoterminal or has changed its modes.
@@ -13,6 +17,16 @@ So what the user types goes to:
 - the shell, if juneau is in the background. If the command then reads the terminal, the job stops until `fg`.
 
 Lines that are typed before the command has started are echoed twice, once by each terminal.
+
+The command is in the foreground of its pseudoterminal whenever juneau is in the foreground of the user's
+terminal. sudo instead keeps a command of a pipeline in the background until SIGTTIN or SIGTTOU stops it. But
+a program that ignores, blocks or handles these signals gets EIO or EINTR, and bash ignores them for
+everything in `$(…)`.
+
+To see whether the command waits in a read, juneau reads 0 bytes from the pseudoterminal without blocking,
+every 50 ms and before it shows output. On Linux, that fails with EAGAIN while another process waits. juneau
+cannot see a program that waits in `poll`, so with stdin and stdout on the terminal, it relays input from the
+start. The price is that typing ahead is lost, as with ssh.
 """
 
 from __future__ import annotations

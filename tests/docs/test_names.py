@@ -89,3 +89,20 @@ def test_the_pages_that_messages_and_comments_name_exist():
         page, _, anchor = link.partition("#")
         assert (ROOT / page).exists(), link
         assert not anchor or anchor in anchors(ROOT / page), link
+
+
+def test_the_decisions_that_comments_cite_exist():
+    numbers = {page.name[:4] for page in (ROOT / "docs/decisions").glob("0*.md")}
+    folders = ("juneau", "bench", "bpf", "cni", "deploy", "e2e", "scripts", "tests")
+    suffixes = {".py", ".c", ".h", ".yaml", ".tpl"}
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in suffixes]
+    citation = re.compile(r"[Dd]ecisions?[\s#*/]+(0\d{3})(?: and (0\d{3}))?")
+    cited = {
+        (str(file.relative_to(ROOT)), number)
+        for file in files
+        for match in citation.findall(file.read_text())
+        for number in match
+        if number
+    }
+    assert cited
+    assert {(file, number) for file, number in cited if number not in numbers} == set()

@@ -1,4 +1,4 @@
-"""Reports and deletes Pods that a node has started without juneau's CNI plugin (decision 0111).
+"""Reports and deletes Pods that a node has started without juneau's CNI plugin (decision 0098).
 
 A Pod keeps its network for the life of its sandbox, so only a new Pod gets back into the Subnet.
 

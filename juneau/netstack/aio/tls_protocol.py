@@ -7,6 +7,17 @@ The records of a write reach the transport together, and without a further copy.
 
 The handshake and errors are asyncio's. The end of a connection differs where asyncio would lose data: see
 `eof_received`, `_do_shutdown` and `_check_shutdown_timeout`.
+
+No quota would count the memory of asyncio's buffers, so one VPC could use up a worker's memory. With bounded
+buffers, a limit on the number of connections is enough. The limit of 4,096 for each VPC is more than fitted
+into a worker's default memory with asyncio's class.
+
+Encrypting 1 MiB record by record takes 0.8 of the time of a single call of OpenSSL, whose BIO would outgrow
+the CPU's cache. Joining the records would add half to that time, so they are passed to `writelines`.
+
+We do not use uvloop's SSLProtocol: it is private, works only on uvloop, and its BIOs grow as asyncio's do. It
+also discards all unread data if the peer's FIN arrives while reading is paused. So a worker uses this class
+for its connections to upstream servers too, and TLS behaves there as it does in the test kit.
 """
 
 from __future__ import annotations

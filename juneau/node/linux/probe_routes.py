@@ -47,7 +47,7 @@ deleted, and once the Pod's route is removed, these packets would take the node'
 
 _TABLE: Final = 6976877
 _FORMER_TABLE: Final = 77
-"""That of releases up to 0.8.0. kube-router uses it too, so it must never be flushed (decision 0118)."""
+"""That of releases up to 0.8.0. kube-router uses it too, so it must never be flushed (decision 0023)."""
 _PRIORITY: Final = 90
 """The priority of our ip rules, which puts them before those of other CNI plugins."""
 _KERNEL: Final = 2

@@ -21,7 +21,7 @@ LAST_NODE_UID: Final = 1_999_999_998
 
 _TABLE: Final = 6976878
 _FORMER_TABLE: Final = 78
-"""That of 0.8.0. kube-router uses it too, so it must never be flushed (decision 0118)."""
+"""That of 0.8.0. kube-router uses it too, so it must never be flushed (decision 0023)."""
 _PRIORITY: Final = 92
 """After the rules for probes, and before those of other CNI plugins."""
 _UNIVERSE: Final = 0

@@ -1,4 +1,4 @@
-"""Prepares a tenant's Pod for a node that starts it without juneau's CNI plugin (decision 0111).
+"""Prepares a tenant's Pod for a node that starts it without juneau's CNI plugin (decision 0098).
 
 Such a Pod gets an address of the cluster network. An annotation records the CIDR that it should be in, which
 allows the controller to delete it. On request, a first init container also keeps its containers from
