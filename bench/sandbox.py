@@ -10,14 +10,13 @@ such a lookup. --before names the command `juneau` of an earlier release.
 from __future__ import annotations
 
 import argparse
-import os
 import shutil
 import subprocess
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, chdir, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -27,9 +26,9 @@ from bench.ratios import average, compare, in_turn
 from bench.report import markdown, number
 from juneau.linux.libc import checked, libc
 
-_NAME, _ADDRESS = "server.test", "11.1.0.1"
+NAME, _ADDRESS = "server.test", "11.1.0.1"
 _NEW_NETWORK_AND_MOUNTS: Final = 0x4002_0000
-_PYTHON: Final = "/usr/bin/python3"
+PYTHON: Final = "/usr/bin/python3"
 _SERVER: Final = """import contextlib, socket
 listener, block = socket.create_server(("", 80)), bytearray(1 << 20)
 print(flush=True)
@@ -42,7 +41,7 @@ while True:
         sock.send(b"!")
 """
 _CLIENT: Final = f"""import contextlib, socket, sys, time
-address, block = (socket.gethostbyname({_NAME!r}), 80), bytearray(1 << 20)
+address, block = (socket.gethostbyname({NAME!r}), 80), bytearray(1 << 20)
 print(flush=True)
 for line in sys.stdin:
     word, end, done = line[0].encode(), time.monotonic() + float(line[1:]), 0
@@ -55,7 +54,7 @@ for line in sys.stdin:
     print(done, flush=True)
 """
 _WORK: Final = {"d": "download, Gbit", "u": "upload, Gbit", "c": "connections"}
-_JUNEAU: Final = (sys.executable, "-P", "-m", "juneau")
+JUNEAU: Final = (sys.executable, "-P", "-m", "juneau")
 
 Process = subprocess.Popen[str]
 
@@ -78,12 +77,32 @@ def _line(process: Process, request: str = "") -> str:
 
 
 @contextmanager
+def server_behind_veth(code: str) -> Iterator[None]:
+    """Move this process into a new network namespace, in which `NAME` leads to a server in another one.
+
+    `code` is the server's Python program, which prints a line when it listens. The working directory must be
+    a temporary one.
+    """
+    checked(libc.unshare(_NEW_NETWORK_AND_MOUNTS))
+    with _started("unshare", "--net", PYTHON, "-c", code) as server:
+        _line(server)
+        Path().chmod(0o777)
+        Path("hosts").write_text(f"{_ADDRESS} {NAME}\n")
+        script = f"""mount --make-rprivate /; mount --bind hosts /etc/hosts; ip link set lo up
+            ip link add out type veth peer name far netns {server.pid}
+            nsenter -n -t{server.pid} sh -ec 'ip address add {_ADDRESS}/24 dev far; ip link set far up'
+            ip address add 11.1.0.2/24 dev out; ip link set out up; ip route add default via 11.1.0.254"""
+        run("sh", "-ec", script)
+        yield
+
+
+@contextmanager
 def _forwarded(peer: str) -> Iterator[tuple[Process, int]]:
     """Yield the client, and the pid of its forwarder."""
-    client = _PYTHON, "-c", _CLIENT
+    client = PYTHON, "-c", _CLIENT
     with ExitStack() as stack:
         if peer == "juneau":
-            process = stack.enter_context(_started(*_JUNEAU, "run", f"--allow={_NAME}", *client))
+            process = stack.enter_context(_started(*JUNEAU, "run", f"--allow={NAME}", *client))
             _line(process)
             yield process, process.pid
             return
@@ -118,7 +137,7 @@ def _start(juneau: Sequence[str]) -> dict[str, float]:
     """With --allow, the stack is loaded before the command starts, so only the lookup has that option."""
     found = {}
     idle = (*juneau, "run", "--", "sh", "-c")
-    allowing = (*juneau, "run", f"--allow={_NAME}", "--", "sh", "-c")
+    allowing = (*juneau, "run", f"--allow={NAME}", "--", "sh", "-c")
     lookup = "getent hosts denied.test; true"
     for label, command, script in (("`true`, s", idle, "true"), ("one lookup, s", allowing, lookup)):
         began = time.monotonic()
@@ -148,20 +167,10 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--before", metavar="PROGRAM")
     options = parser.parse_args()
-    checked(libc.unshare(_NEW_NETWORK_AND_MOUNTS))
-    with TemporaryDirectory() as folder, _started("unshare", "--net", _PYTHON, "-c", _SERVER) as server:
-        _line(server)
-        os.chdir(folder)
-        Path().chmod(0o777)
-        Path("hosts").write_text(f"{_ADDRESS} {_NAME}\n")
-        script = f"""mount --make-rprivate /; mount --bind hosts /etc/hosts; ip link set lo up
-            ip link add out type veth peer name far netns {server.pid}
-            nsenter -n -t{server.pid} sh -ec 'ip address add {_ADDRESS}/24 dev far; ip link set far up'
-            ip address add 11.1.0.2/24 dev out; ip link set out up; ip route add default via 11.1.0.254"""
-        run("sh", "-ec", script)
+    with TemporaryDirectory() as folder, chdir(folder), server_behind_veth(_SERVER):
         starts: dict[str, Any] = defaultdict(lambda: defaultdict(list))
         work: dict[str, Any] = defaultdict(lambda: defaultdict(list))
-        releases = {"juneau": _JUNEAU, "before": options.before and [options.before]}
+        releases = {"juneau": JUNEAU, "before": options.before and [options.before]}
         forwarders = ("juneau", *filter(shutil.which, ("slirp4netns", "pasta")))
         for round_number in range(options.rounds):
             for peer, command in in_turn(releases.items(), round_number):

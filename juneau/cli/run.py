@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import importlib
 import os
 import re
 import signal
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from juneau.netstack.impairment import Impairment
     from juneau.run import Network, Served
     from juneau.run.confinement import Files
+    from juneau.run.keys import Keys
     from juneau.run.profile import Options
 
 _T = TypeVar("_T")
@@ -48,6 +50,17 @@ def run(
     ] = None,
     allow_private: Annotated[
         list[str] | None, typer.Option(metavar="CIDR", help="Let allowed names have these private addresses.")
+    ] = None,
+    key: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="VARIABLE@HOST",
+            help="Give CMD a placeholder in this variable, and put the key into its HTTPS calls to HOST.",
+        ),
+    ] = None,
+    allow_other_keys: Annotated[
+        list[str] | None,
+        typer.Option(metavar="HOST", help="Let CMD send credentials of its own to this host of --key."),
     ] = None,
     learn: Annotated[
         bool, typer.Option("--learn", help="Allow every name, and print those that CMD resolved.")
@@ -133,6 +146,8 @@ def run(
     given = Options(
         allow=allow or (),
         allow_private=allow_private or (),
+        key=key or (),
+        allow_other_keys=allow_other_keys or (),
         learn=learn,
         allow_read=[*map(str, allow_read or ())],
         allow_write=[*map(str, allow_write or ())],
@@ -158,7 +173,7 @@ def run(
     options = _read_profiles(profiles).extended(on_command_line)
     network = _network(options)
     if print_profile:
-        _check_printable(options)
+        _check_printable(options, network)
     if print_manifests:
         if print_profile:
             fail("--print-manifests: omit it, or --print-profile", USAGE)
@@ -181,12 +196,20 @@ def _run(
 
     atexit.register(_flush_or_discard)
     try:
+        env = [*options.env]
+        if network.keys:
+            network.keys.read()
+            _import_credential_proxy()
+            command = [*map(network.keys.without_keys, command)]
+            env += network.keys.variables()  # the last value of a name counts
         if network.capture is not None:
             _check_replaceable(network.capture)
         streams = Streams(command, _parsed("--keep-fd", options.keep_fd, _number), keeps_stdout=print_profile)
-        confinement = Confinement(
-            files, options.env, unix_sockets=options.allow_unix_sockets, user=options.user
-        )
+        confinement = Confinement(files, env, unix_sockets=options.allow_unix_sockets, user=options.user)
+        if network.keys:  # --env may pass the same key under another name
+            confinement.env = {
+                name: network.keys.without_keys(value) for name, value in confinement.env.items()
+            }
     except ValueError as error:
         fail(str(error), USAGE)
     if network.impairment and network.impairment.loss and not options.seed:
@@ -206,6 +229,16 @@ def _run(
     raise typer.Exit(exit_status(status))
 
 
+def _import_credential_proxy() -> None:
+    try:
+        importlib.import_module("juneau_credential_proxy.placeholders")
+    except ModuleNotFoundError as error:
+        if not (error.name or "").startswith(("juneau_credential_proxy", "h11")):
+            raise
+        remedy = "in a clone of juneau: pip install ./packages/credential-proxy"
+        fail(f"--key needs the package juneau-credential-proxy, in juneau's version ({remedy})", FAILED)
+
+
 def _check_replaceable(capture: Path) -> None:
     """Raise ValueError if `capture` is an existing file with content other than pcapng.
 
@@ -218,7 +251,13 @@ def _check_replaceable(capture: Path) -> None:
                     raise ValueError(f"--capture {capture}: it exists, and is not pcapng (name another file)")
 
 
-def _check_printable(options: Options) -> None:
+def _check_printable(options: Options, network: Network) -> None:
+    if network.keys:
+        from juneau.run.keys import is_in
+
+        for variable, _ in network.keys.given:
+            if any(is_in(each, variable) for each in options.env):
+                fail(f"--print-profile: a value of --env has the key of {variable} (omit the value)", USAGE)
     try:
         options.check_printable()
     except ValueError as error:
@@ -295,6 +334,7 @@ def _network(options: Options) -> Network:
         allowed=_parsed("--allow", _domains(options), parse_with_ports),
         private=_parsed("--allow-private", options.allow_private, _private),
         learns=options.learn,
+        keys=_keys(options),
         served=_with_tls(_parsed("--serve", options.serve, _served), options),
         published=_parsed("--publish", options.publish, _two_ports),
         opened=_parsed("--allow-loopback", options.allow_loopback, _two_ports),
@@ -305,6 +345,10 @@ def _network(options: Options) -> Network:
         network = network._replace(capture=_parsed("--capture", [options.capture], _direct)[0])
     for name in sorted({each.pattern for each in network.served} & dict(network.allowed).keys()):
         fail(f"--allow {name}: --serve gives that name the address of a handler (omit one of them)", USAGE)
+    for name in sorted(
+        {each.pattern for each in network.served} & {*(network.keys.hosts if network.keys else ())}
+    ):
+        fail(f"--key for {name}: --serve gives that name the address of a handler (omit one of them)", USAGE)
     for one, other in combinations(network.served, 2):  # two handlers may be for TCP and for UDP
         if one.pattern == other.pattern and (one.local_port or other.local_port):
             for port in set(one.ports).intersection(other.ports):
@@ -314,7 +358,25 @@ def _network(options: Options) -> Network:
     return network
 
 
+def _keys(options: Options) -> Keys | None:
+    if not (options.key or options.allow_other_keys):
+        return None
+    from juneau.model.domain_patterns import parse_name
+    from juneau.run.keys import Keys, parse
+
+    keys = Keys(
+        _parsed("--key", options.key, parse),
+        _parsed("--allow-other-keys", options.allow_other_keys, parse_name),
+    )
+    for host in keys.other_keys_at:
+        if host not in keys.hosts:
+            fail(f"--allow-other-keys {host}: no --key has this host (for another host, use --allow)", USAGE)
+    return keys
+
+
 def _print_manifests(options: Options, network: Network) -> None:
+    if network.keys:
+        fail("--print-manifests: a cluster has no --key (there, the credential proxy adds keys)", USAGE)
     if network.served or network.published or network.opened or network.impairment or network.capture:
         fail("--print-manifests: a cluster has only --allow, --allow-private and --learn", USAGE)
     import yaml

@@ -2,6 +2,7 @@
 
     command ── veth ── packet socket ── stack ─┬─ `dns`
                                                ├─ `handlers`: the names of --serve
+                                               ├─ `key_hosts`: the hosts of --key
                                                └─ `egress`: kernel sockets to allowed addresses
 
 Start reading at `session`, which goes through one run from its start to its end, without privileges.
@@ -22,6 +23,7 @@ from juneau.run.screen import HeldLines
 
 if TYPE_CHECKING:
     from juneau.netstack.impairment import Impairment
+    from juneau.run.keys import Keys
 
 CIDR: Final = IPv4Network("11.80.0.0/24")
 """The subnet of the command's link. The internet does not route it. It is not a private range, because some
@@ -74,6 +76,8 @@ class Network(NamedTuple):
     capture: Path | None = None
     seed: int = 0
     """The seed for the random decisions of `impairment`."""
+    keys: Keys | None = None
+    """The options --key and --allow-other-keys, or None without them."""
 
     @property
     def handlers(self) -> list[Served]:

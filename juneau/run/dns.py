@@ -56,7 +56,7 @@ class MachineDns(DnsService):
     service_id = ServiceId.DNS
 
     def __init__(self, rules: GatewayNames, served: Mapping[str, IPv4Address], grants: Grants) -> None:
-        """Create the resolver. `served` maps each pattern of --serve to the address at which it is served."""
+        """Create the resolver. `served` maps each name of --serve or --key to the address that it gets."""
         super().__init__()
         self.resolved: set[str] = set()
         """The allowed names that the command has looked up and that have addresses; at most `MAX_NAMES`."""
@@ -132,6 +132,11 @@ class MachineDns(DnsService):
         if addresses and len(self.resolved) < MAX_NAMES:
             self.resolved.add(name)
         return rcode, addresses
+
+    async def real_addresses(self, name: str) -> list[bytes]:
+        """Return the packed addresses that the machine has for a name, without allowing them."""
+        _, addresses = await asyncio.shield(self._look_up(name))
+        return addresses
 
     def _look_up(self, name: str) -> asyncio.Task[tuple[Rcode, list[bytes]]]:
         now = time.monotonic()

@@ -170,8 +170,10 @@ class Egress:
             return "gateway_expired"
         return ""
 
-    async def _allows(self, protocol: str, attempt: TcpRequest | UdpFlow) -> bool:
-        host, port = attempt.destination
+    async def _allows(
+        self, protocol: str, attempt: TcpRequest | UdpFlow, destination: tuple[str, int]
+    ) -> bool:
+        host, port = destination
         reason = await self._why_denied(host, port)
         if reason:
             name = self._grants.names.get(socket.inet_aton(host), "")
@@ -179,23 +181,23 @@ class Egress:
             attempt.refuse()
         return not reason
 
-    async def tcp(self, request: TcpRequest) -> None:
-        """Forward a TCP connection of the command if it is allowed, and otherwise refuse it.
+    async def tcp(self, request: TcpRequest, destination: tuple[str, int]) -> None:
+        """Forward a TCP connection of the command to `destination` if that is allowed, or else refuse it.
 
         The server is connected first, so that the command sees why that fails, and can try another address.
         """
-        if not await self._allows("tcp", request):
+        if not await self._allows("tcp", request, destination):
             return
         try:
             with socket.socket() as sock:
                 sock.setblocking(False)
-                await asyncio.get_running_loop().sock_connect(sock, request.destination)
+                await asyncio.get_running_loop().sock_connect(sock, destination)
                 await forward(request, sock)
         except OSError as error:
             request.refuse(_refusal(error))
 
     async def udp(self, flow: UdpFlow) -> None:
-        if not await self._allows("udp", flow):
+        if not await self._allows("udp", flow, flow.destination):
             return
         loop = asyncio.get_running_loop()
 

@@ -20,9 +20,9 @@ from juneau.model.cluster import ClusterView, Vpc
 from juneau.model.denials import Denials
 from juneau.model.flow_reports import Flow, FlowReports
 from juneau.netstack.aio import AsyncStack, monotonic_us
-from juneau.netstack.aio.forwarder import Forwarder, TcpRequest
+from juneau.netstack.aio.forwarder import Forwarder, TcpRequest, UdpFlow
 from juneau.netstack.capture import Capture
-from juneau.run import CIDR, Network, RunError, Served, advice, link, say
+from juneau.run import CIDR, TLS_PORT, Network, RunError, Served, advice, link, say
 from juneau.run.dns import MAX_NAMES, MachineDns, rules_of
 from juneau.run.egress import Egress, Grants
 from juneau.run.handlers import Handlers, addresses_of
@@ -77,18 +77,24 @@ class Gateway:
             self.own_files.append(Path(state))
             prepare(state)
             sys.stdout = sys.stderr  # stdout is the command's
-        self._addresses = addresses_of(network.served)
+        key_hosts = network.keys.hosts if network.keys else []
+        self._addresses = addresses_of(network.served, key_hosts)
+        self._key_host_at = {str(self._addresses[host]): host for host in key_hosts}
+        self._dns = MachineDns(rules_of(_VPC, network.allowed), self._addresses, self._grants)
         self._handlers = Handlers(network.handlers, self._addresses)
         self._tls: dict[Served, TlsServer] = {}
         with_tls = [each for each in network.served if each.tls_ports]
-        if with_tls:
+        if with_tls or network.keys:
             from juneau.run import trust
 
             made = trust.Trust()
             self.files = made.files
             self.env = trust.VARIABLES
             self._tls = {each: TlsServer(made, each) for each in with_tls}
-        self._dns = MachineDns(rules_of(_VPC, network.allowed), self._addresses, self._grants)
+            if network.keys:
+                from juneau.run.key_hosts import KeyHosts
+
+                self._keyed = KeyHosts(network.keys, made, network.private, self._dns.real_addresses)
         self._capture: Capture | None = None
         if network.capture is not None:
             self._capture = _open_capture(network.capture, undo)
@@ -131,7 +137,8 @@ class Gateway:
 
     def _forward(self, stack: AsyncStack) -> Forwarder:
         """Return a forwarder for all connections and datagrams for which neither DNS nor a handler listens.
-        They go to a local server of --serve, or else to `Egress`, which refuses those that are not allowed.
+        They go to a local server of --serve, to a host of --key, or else to `Egress`, which refuses those
+        that are not allowed.
         """
         network = self._network
         deny = partial(self._reports.add, None)
@@ -139,12 +146,35 @@ class Gateway:
         local = LocalServers({each: self._addresses[each.pattern] for each in network.served}, self._tls)
 
         async def tcp(request: TcpRequest) -> None:
+            address, port = request.destination
+            key_host = self._key_host_at.get(address)
             if request.destination in local.by_destination:
                 await local.tcp(request)
+            elif key_host is None:
+                await egress.tcp(request, request.destination)
+            elif port == TLS_PORT:
+                await self._keyed.tcp(request, key_host)
             else:
-                await egress.tcp(request)
+                await to_other_port(request, key_host, port)
 
-        return stack.forward(tcp=tcp, udp=egress.udp)
+        async def to_other_port(request: TcpRequest, key_host: str, port: int) -> None:
+            """The host's name has an address of ours, but --allow may open further ports, such as ssh's."""
+            _, addresses = await self._dns.look_up_and_grant(key_host)
+            if addresses:
+                await egress.tcp(request, (socket.inet_ntoa(addresses[0]), port))
+                return
+            source, address = request.source[0], request.destination[0]
+            deny(Flow("gateway", "denied", source, address, key_host, port, "tcp", "gateway_domain"))
+            request.refuse()
+
+        async def udp(flow: UdpFlow) -> None:
+            address, port = flow.destination
+            if address in self._key_host_at and port == TLS_PORT:
+                flow.refuse()  # the client has tried QUIC, and falls back to TCP
+            else:
+                await egress.udp(flow)
+
+        return stack.forward(tcp=tcp, udp=udp)
 
     async def _serve(self, stack: AsyncStack, undo: AsyncExitStack) -> None:
         """Start DNS and the handlers, as a node would for a VPC with a NAT gateway."""

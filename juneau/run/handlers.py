@@ -16,14 +16,14 @@ from juneau.services.hosting.apps import interface_of, required_arguments
 from juneau.services.load import is_program, resolve, service_of
 
 
-def addresses_of(served: Sequence[Served]) -> dict[str, IPv4Address]:
-    """Return an address in the command's subnet for each pattern of --serve. Raises RunError if there are too
-    many.
+def addresses_of(served: Sequence[Served], key_hosts: Sequence[str] = ()) -> dict[str, IPv4Address]:
+    """Return an address in the command's subnet for each pattern of --serve and each host of --key. Raises
+    RunError if there are too many.
     """
-    patterns = dict.fromkeys(each.pattern for each in served)
+    patterns = dict.fromkeys([*(each.pattern for each in served), *key_hosts])
     most = int(COMMAND) - int(CIDR[HANDLER_OFFSET])
     if len(patterns) > most:
-        raise RunError(f"--serve: more than {most} names")
+        raise RunError(f"--serve and --key: more than {most} names")
     return {pattern: CIDR[offset] for offset, pattern in enumerate(patterns, HANDLER_OFFSET)}
 
 

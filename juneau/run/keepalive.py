@@ -82,7 +82,7 @@ def _is_idle(before: TcpInfo, now: TcpInfo) -> bool:
 
 
 def _probe(sock: socket.socket, idle_s: int, count: int) -> None:
-    with suppress(OSError):  # it has just been closed
+    with suppress(OSError, ValueError):  # it has been closed; uvloop's sockets then raise ValueError
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, min(idle_s, _LONGEST_INTERVAL_S))
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, min(idle_s, _LONGEST_IDLE_S))

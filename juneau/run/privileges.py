@@ -24,12 +24,12 @@ def can_make_namespaces() -> bool:
     return not missing_privilege()
 
 
-def drop(confinement: Confinement, code: Iterable[Path]) -> None:
+def drop(confinement: Confinement, own_files: Iterable[Path]) -> None:
     """Become the command's user if this process is root, and otherwise do nothing.
 
-    If root may make namespaces, Python's directories, the sandbox's paths and `code` (the directories of the
-    handlers of --serve) stay reachable, even below a directory such as /root. Raises RunError if the change
-    fails.
+    If root may make namespaces, Python's directories, the sandbox's paths and `own_files` (such as the
+    directories of the handlers of --serve) stay reachable, even below a directory such as /root. Raises
+    RunError if the change fails.
     """
     if os.geteuid():
         return
@@ -37,7 +37,7 @@ def drop(confinement: Confinement, code: Iterable[Path]) -> None:
     try:
         if can_make_namespaces():
             python = [Path(each) for each in (sys.prefix, sys.base_prefix, *sys.path, *juneau.__path__)]
-            needed = [*python, *code, *confinement.paths, *confinement.profiles]
+            needed = [*python, *own_files, *confinement.paths, *confinement.profiles]
             if confinement.home is not None:
                 needed.append(confinement.home)
 

@@ -27,6 +27,8 @@ class Options(NamedTuple):
 
     allow: Sequence[str] = ()
     allow_private: Sequence[str] = ()
+    key: Sequence[str] = ()
+    allow_other_keys: Sequence[str] = ()
     learn: bool = False
     allow_read: Sequence[str] = ()
     allow_write: Sequence[str] = ()

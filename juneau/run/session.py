@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import os
+import resource
 import socket
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
@@ -53,22 +54,29 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         return Gateway(network, undo)
 
     files, terminal_env = own_terminfo(confinement.env.get("TERM", ""), confinement.paths)
-    code = [*_directories_of(network.handlers)]
+    needed = [*_directories_of(network.handlers)]
+    if network.keys:
+        needed += [path.absolute() for path in _callers_authorities()]
     if not privileges.can_make_namespaces():
-        privileges.drop(confinement, code)
+        privileges.drop(confinement, needed)
     with ExitStack() as undo:
         launcher = undo.enter_context(closing(Launcher(confinement, command, offload=not network.impairment)))
         published = [(undo.enter_context(_listen(outer)), inner) for outer, inner in network.published]
         if not privileges.can_make_namespaces():  # so the sandbox has a user namespace
             files |= etc_files.for_ssh(confinement.paths)
-        privileges.drop(confinement, code)
+        privileges.drop(confinement, needed)
         raise_file_limit(4 * CONNECTIONS)
         confinement.prepare_home()
         hints = [*advice.for_files(confinement), *streams.hints]
         confinement.warnings += advice.for_hidden(confinement)  # the guard would deny us the index
+        if network.keys:
+            confinement.warnings += network.keys.warnings(confinement)
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads
         guard = _guard(confinement, network)
         env: dict[str, str] = {}
-        is_early = bool(network.allowed or network.served or network.capture or network.learns)
+        is_early = bool(
+            network.allowed or network.served or network.keys or network.capture or network.learns
+        )
         if is_early:
             files |= gateway().files
             env = gateway().env
@@ -126,6 +134,15 @@ def _directories_of(handlers: Sequence[Served]) -> Iterator[Path]:
             yield directory
 
 
+def _callers_authorities() -> dict[Path, str]:
+    """Return the files and directories of CAs that the caller's variables name, each with its variable."""
+    found = {}
+    for variable in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        for path in filter(None, os.environ.get(variable, "").split(":")):
+            found[Path(path)] = variable
+    return found
+
+
 def _guard(confinement: Confinement, network: Network) -> WriteGuard:
     guard = WriteGuard(confinement.for_guard(), confinement.home)
     for profile in confinement.profiles:
@@ -133,6 +150,11 @@ def _guard(confinement: Confinement, network: Network) -> WriteGuard:
             raise RunError(
                 f"--profile {profile}: the command could replace a symbolic link (name its target)"
             )
+    if network.keys:
+        # OpenSSL reads these past the guard. If the command added a CA, another server could get a key.
+        for path, variable in _callers_authorities().items():
+            if not guard.protect(path):
+                raise RunError(f"--key: the command could change {path}, which {variable} names (move it)")
     if network.handlers:
         from juneau.run import handler_files
 
@@ -143,8 +165,9 @@ def _guard(confinement: Confinement, network: Network) -> WriteGuard:
 def _warn(confinement: Confinement, network: Network, env: Mapping[str, str]) -> None:
     for line in confinement.warnings:
         say(line)
+    option = "--key" if network.keys else "--serve"
     for name in sorted(env.keys() & confinement.env.keys()):
-        say(f"with --env {name}, a program may not trust the certificate of --serve")
+        say(f"with --env {name}, a program may not trust the certificate of {option}")
     if (network.impairment or network.capture) and (network.published or network.opened):
         say("ports of loopback bypass the link, and so --delay, --loss, --rate and --capture")
 

@@ -27,11 +27,11 @@ class Machine:
 
 
 @contextmanager
-def new_machine(folder):
+def new_machine(folder, more_names=()):
     made = Machine(folder)
     namespaces.create(made.netns)
     try:
-        with stand_ins(made.netns, folder):
+        with stand_ins(made.netns, folder, more_names):
             yield made
     finally:
         namespaces.remove(made.netns)

@@ -67,7 +67,7 @@ def serving(server, keys=None):
 
 
 @contextmanager
-def stand_ins(netns, folder):
+def stand_ins(netns, folder, more_names=()):
     """Give the namespace a neighbour with the addresses of `HOSTS`: juneau refuses the machine's own."""
     folder.chmod(0o755)
     root, keys = folder / "www", {name: certificate(folder / name, name) for name in HOSTS}
@@ -84,7 +84,7 @@ def stand_ins(netns, folder):
             ip -n {outside} addr add {BARE} dev lo"""
         run_inside(namespaces.path(netns), lambda: subprocess.run(["sh", "-ec", script], check=True))
         logging = "--log-queries", f"--log-facility={folder / 'queries'}"
-        stack.enter_context(node_nameserver(netns, folder, HOSTS | MORE, *logging))
+        stack.enter_context(node_nameserver(netns, folder, HOSTS | MORE | dict(more_names), *logging))
 
         def serve(place, kind, at, handler, keys=None):
             stack.enter_context(serving(run_inside(namespaces.path(place), lambda: kind(at, handler)), keys))

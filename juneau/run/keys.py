@@ -1,0 +1,140 @@
+"""`--key VARIABLE@HOST`: reads the keys, and gives the command a placeholder wherever it would see one.
+
+No message of this module may quote a key, also not one that the user has written in the wrong place.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from juneau.model.domain_patterns import parse_name
+from juneau.run.paths import read_untrusted
+
+if TYPE_CHECKING:
+    from juneau.run.confinement import Confinement
+
+_SHORTEST: Final = 8
+"""A shorter key would often occur in answers by chance, and masking would then damage them."""
+_LONGEST: Final = 8192
+_PUBLIC_PREFIX: Final = re.compile(r"sk-ant-[a-z]+\d\d-|sk-proj-|sk-|gh[pousr]_|github_pat_|glpat-|hf_|AIza")
+"""The beginnings by which clients recognise the kind of a key."""
+_MARKER: Final = "juneau_placeholder_"
+_LARGEST_FILE: Final = 1 << 20
+
+
+def parse(text: str) -> tuple[str, str]:
+    """Return the variable and the host of one --key. Raises ValueError."""
+    variable, _, host = text.rpartition("@")
+    for name, value in os.environ.items():
+        if len(variable) >= _SHORTEST and value.strip() == variable and variable not in os.environ:
+            raise ValueError(f"write the variable's name without $, as in --key {name}@HOST")
+    if not (variable.isascii() and variable.isidentifier()):
+        raise ValueError("write VARIABLE@HOST without $, such as OPENAI_API_KEY@api.openai.com")
+    try:
+        return variable, parse_name(host)
+    except ValueError:
+        raise ValueError("write one host name after @, without https://, a port, a path or *") from None
+
+
+class Keys:
+    def __init__(self, given: Sequence[tuple[str, str]] = (), other_keys_at: Sequence[str] = ()) -> None:
+        """`given` has the pairs of variable and host, and `other_keys_at` the hosts of --allow-other-keys.
+        Call `read` before the other methods.
+        """
+        self.given = given
+        self.other_keys_at = other_keys_at
+        self.hosts = list(dict.fromkeys(host for _, host in given))
+        self._keys: dict[str, str] = {}
+        """The keys by variable."""
+        self._placeholders: dict[str, str] = {}
+        """The placeholders by key. Variables with the same key share one, so that an echo has one meaning."""
+
+    def read(self) -> None:
+        """Take the keys from the environment. Raises ValueError if one is missing or cannot be a key."""
+        for variable in sorted({variable for variable, _ in self.given}):
+            key = self._keys[variable] = _key_in(variable)
+            self._placeholders.setdefault(key, _placeholder(variable, key))
+
+    def of_host(self, host: str) -> dict[bytes, bytes]:
+        """Return the keys that the host gets, by their placeholders."""
+        keys = [self._keys[variable] for variable, its_host in self.given if its_host == host]
+        return {self._placeholders[key].encode(): key.encode() for key in keys}
+
+    def variables(self) -> list[str]:
+        """Return the values of --env that give the command its placeholders."""
+        return [f"{variable}={self._placeholders[key]}" for variable, key in self._keys.items()]
+
+    def without_keys(self, text: str) -> str:
+        """Return an argument or a variable's value with placeholders in place of the keys."""
+        for key in sorted(self._placeholders, key=len, reverse=True):  # one key may contain another
+            text = text.replace(key, self._placeholders[key])
+        return text
+
+    def warnings(self, confinement: Confinement) -> Iterator[str]:
+        """Yield a warning for each file such as `.env`, and each profile, that shows the command a key."""
+        if not self._keys:
+            return
+        candidates = [*confinement.profiles]
+        with suppress(OSError):
+            candidates += sorted({*Path().glob(".env*"), *Path().glob("*.env")})
+
+        for path in candidates:
+            real = Path(os.path.realpath(path))
+            with suppress(OSError):
+                if not (confinement.paths.shows(real) and real.is_file() and str(path).isprintable()):
+                    continue
+                content = read_untrusted(real, _LARGEST_FILE).replace(b"\0", b"")  # it may be UTF-16
+                names = " and ".join(name for name, key in self._keys.items() if key.encode() in content)
+                if names:
+                    remedy = f"add --hide {shlex.quote(str(real if path.is_symlink() else path))}"
+                    yield self.without_keys(f"the command can read the key of {names} in {path} ({remedy})")
+
+
+def is_in(text: str, variable: str) -> bool:
+    """Return whether the text contains the key of this variable, which need not be set."""
+    try:
+        return _key_in(variable) in text
+    except ValueError:
+        return False
+
+
+def _key_in(variable: str) -> str:
+    # `$(cat FILE)` and the secret stores of CI systems keep a file's BOM and line end.
+    key = os.environ.get(variable, "").removeprefix("\ufeff").strip()
+    if not key:
+        raise ValueError(_why_missing(variable))
+    if not _SHORTEST <= len(key) <= _LONGEST:
+        raise ValueError(f"--key {variable}: the key must have {_SHORTEST} to {_LONGEST} characters")
+    if not re.fullmatch("[!-~]+", key):
+        raise ValueError(f"--key {variable}: the key must be one word of ASCII, without `Bearer` before it")
+    if re.fullmatch(r"""(["']).*\1""", key):  # an echo without the quotes would not be masked
+        raise ValueError(f"--key {variable}: the key must not be in quotes")
+    return key
+
+
+def _why_missing(variable: str) -> str:
+    if variable in os.environ:
+        return f"--key {variable}: the variable is empty"
+    if len(variable) >= 20 and not variable.isupper():  # a key such as ghp_… is a valid name too
+        return "--key: no variable has this name (write the variable's name before @, and not the key)"
+    if "SUDO_UID" in os.environ:
+        return (
+            f"--key {variable}: the variable is not set (sudo removes it without --preserve-env={variable})"
+        )
+    return f"--key {variable}: the variable is not set (export it)"
+
+
+def _placeholder(variable: str, key: str) -> str:
+    """Return a text of the key's length and kind. It is the same in each run, because agents store it."""
+    found = _PUBLIC_PREFIX.match(key)
+    prefix = found[0] if found and len(key) - found.end() >= _SHORTEST else ""
+    room = len(key) - len(prefix)
+    marker = _MARKER[: room - _SHORTEST]  # the digits that follow tell the variables apart
+    return prefix + (marker + hashlib.shake_128(variable.encode()).hexdigest(room))[:room]

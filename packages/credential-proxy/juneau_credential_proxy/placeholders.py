@@ -1,0 +1,135 @@
+"""For `juneau run --key`: the client sends a placeholder, and the server gets the key in its place.
+
+A key replaces its placeholder only where that is a header's whole credential. In another header, the URL or
+the body, the server might store the key, or show it in a form that masking does not recognise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import re
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from typing import Final
+
+from juneau_credential_proxy import request_checks
+from juneau_credential_proxy.client_connection import ClientConnection
+from juneau_credential_proxy.forwarding import Route
+from juneau_credential_proxy.headers import Headers, normalized
+from juneau_credential_proxy.http_connection import ConnectionFailed
+from juneau_credential_proxy.masking import Mask
+from juneau_credential_proxy.refusal import Reason, Refusal
+from juneau_credential_proxy.request_checks import CheckedRequest
+from juneau_credential_proxy.upstream import Connect, Upstream
+
+_CREDENTIAL_HEADER: Final = re.compile(
+    rb"authorization|(.*-)?(api-?key|api-token|auth-key|auth-token|access-token|subscription-(key|token))"
+    rb"|(private|job|deploy|circle|x-vault)-token"
+)
+_MOST_BASIC_FORMS: Final = 32
+"""Each user name of Basic authentication encodes the key differently, and each form slows masking down."""
+
+
+class KeyedHost:
+    """One host, with the keys that it gets."""
+
+    def __init__(
+        self,
+        host: str,
+        keys: Mapping[bytes, bytes],
+        *,
+        allows_other_keys: bool,
+        report: Callable[[str], None],
+    ) -> None:
+        """`keys` maps each placeholder to its key. `report` gets lines for the user, which have no key."""
+        self._host = host
+        self._keys = keys
+        self._allows_other_keys = allows_other_keys
+        self._report = report
+        self._upstream = Upstream(host, host, 443)
+        self._masks = _longest_first(*(Mask(key, placeholder) for placeholder, key in keys.items()))
+
+    async def serve(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, connect: Connect
+    ) -> None:
+        """Forward the calls of one connection, whose TLS the caller has ended, and then close it."""
+        connection = ClientConnection(reader, writer, connect=connect)
+        with suppress(ConnectionFailed), closing(connection), closing(writer):
+            while True:
+                try:
+                    request = request_checks.check(await connection.read_head(), self._host)
+                    await connection.forward(request, self.route(request))
+                except Refusal as refusal:
+                    self._report(str(refusal))
+                    # SDKs show the message of an error, and look for it in one of these two places.
+                    error = {"message": f"juneau: {refusal}"}
+                    body = json.dumps({**error, "error": error}) + "\n"
+                    await connection.refuse(refusal.reason, body.encode(), "application/json")
+                if not await connection.finish_call():
+                    return
+
+    def route(self, request: CheckedRequest) -> Route:
+        """Return the request's route, with keys in place of placeholders. Raises Refusal."""
+        given = request.head.headers.raw_items()
+        credentials: Headers = []
+        for name, value in given:
+            if _CREDENTIAL_HEADER.fullmatch(normalized(name)):
+                credentials.append((name, self._credential(name, value)))
+
+        if not credentials:
+            for name, value in [(b"", request.target), *given]:
+                if any(placeholder in value for placeholder in self._keys):
+                    place = f"the header {name.decode():.40}" if name else "the URL"
+                    remedy = "the key replaces it only in a header such as Authorization or X-Api-Key"
+                    self._report(f"{self._host} got the placeholder in {place} ({remedy})")
+        return Route(self._upstream, credentials, self._masks)
+
+    def _credential(self, name: bytes, value: bytes) -> bytes:
+        """Return what the server gets as the value of a header that carries credentials."""
+        words = value.split()
+        # Some SDKs send such a header with an empty key, beside the header that has the real one.
+        if not words or value.lower() in (b"bearer", b"basic"):
+            return value
+
+        *scheme, token = words
+        if len(scheme) <= 1:
+            real = self._keys.get(token)
+            if scheme and scheme[0].lower() == b"basic":
+                real = real or self._basic_credential(token)
+            if real is not None:
+                return b" ".join([*scheme, real])
+
+        # With a key of its own, the command could send data to an account of its own.
+        if not self._allows_other_keys:
+            raise Refusal(
+                Reason.NO_RULE,
+                f"denied a call to {self._host}: its header {name.decode():.40} has another credential than"
+                f" that of --key (add --allow-other-keys {self._host})",
+            )
+        return value
+
+    def _basic_credential(self, token: bytes) -> bytes | None:
+        """Return the encoded `user:password` with the key in it, or None if neither part is a placeholder."""
+        try:
+            parts = base64.b64decode(token, validate=True).split(b":", 1)
+        except ValueError:
+            return None
+        if self._keys.keys().isdisjoint(parts):
+            return None
+
+        real = base64.b64encode(b":".join(self._keys.get(part, part) for part in parts))
+        shown = base64.b64encode(b":".join(parts))
+        mask = Mask(real.rstrip(b"="), shown.rstrip(b"="))
+        if mask not in self._masks:
+            # The server may echo this form in any later answer, so it is never forgotten.
+            if len(self._masks) >= len(self._keys) + _MOST_BASIC_FORMS:
+                cause = f"the key was already sent with {_MOST_BASIC_FORMS} other user names"
+                raise Refusal(Reason.NO_RULE, f"denied a call to {self._host}: {cause}")
+            self._masks = _longest_first(mask, *self._masks)
+        return real
+
+
+def _longest_first(*masks: Mask) -> tuple[Mask, ...]:
+    return tuple(sorted(masks, key=lambda each: len(each.secret), reverse=True))

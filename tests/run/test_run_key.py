@@ -1,0 +1,178 @@
+"""`juneau run --key`, with real clients against stand-ins. The package's own tests cover the forwarding."""
+
+import base64
+import json
+import random
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.docs.doc_blocks import block
+from tests.run.keyed_apis import GIT_KEY, GUIDE, KEY, keyed_caller, keyed_machine, new_repository
+from tests.run.run_machine import TIMEOUT_S
+from tests.stand_ins.stand_in_internet import BARE
+
+pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
+
+OPTION = "--key=API_KEY@api.example.com"
+URL = "https://api.example.com"
+CURL = 'curl -sS -H "Authorization: Bearer $API_KEY"'
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory, require_programs):
+    require_programs("bwrap", "ip", "dnsmasq", "curl", "git", "openssl")
+    with keyed_machine(tmp_path_factory.mktemp("key")) as made:
+        yield made
+
+
+@pytest.fixture
+def user(machine, cwd):
+    return keyed_caller(machine, cwd)
+
+
+@pytest.fixture(params=["user", "sudo"])
+def caller(request, machine, cwd):
+    return keyed_caller(machine, cwd, sudo=request.param == "sudo")
+
+
+def test_the_server_gets_the_key_on_one_connection_and_the_command_the_placeholder(caller, machine):
+    done = caller.run(OPTION, "sh", "-c", f"echo $API_KEY; {CURL} -i {URL}/a {URL}/b")
+    placeholder, *answers = done.stdout.splitlines()
+    assert (done.returncode, done.stderr) == (0, "")
+    assert placeholder.startswith("sk-proj-juneau_placeholder_")
+    assert answers.count(f"X-Echo: Bearer {placeholder}") == answers.count(f"Bearer {placeholder}") == 2
+
+    first, second = machine.api.calls
+    assert first.headers["Authorization"] == second.headers["Authorization"] == f"Bearer {KEY}"
+    assert first.client == second.client
+
+
+def test_each_host_gets_only_its_own_keys(user, machine):
+    keys = OPTION, "--key=API_KEY@git.example.com", "--key=GH_TOKEN@git.example.com"
+    script = """for host in api git; do for key in $API_KEY $GH_TOKEN; do
+        curl -so /dev/null -w '%{http_code} ' -H "x-api-key: $key" https://$host.example.com; done; done"""
+    assert user.ok(*keys, "sh", "-c", script) == "200 403 200 200 "
+    assert [each.headers["x-api-key"] for each in machine.api.calls] == [KEY, KEY, GIT_KEY]
+
+
+def test_another_credential_needs_its_own_option(user, machine):
+    curl = "curl", "-sS", "-H", "Authorization: Bearer mine", URL
+    done = user.run(OPTION, "--allow=api.example.com", *curl)
+    assert done.stderr == json.loads(done.stdout)["error"]["message"] + "\n"
+    assert done.stderr.endswith("(add --allow-other-keys api.example.com)\n")
+    assert machine.api.calls == []
+    assert user.ok(OPTION, "--allow-other-keys=api.example.com", *curl) == "Bearer mine\n"
+
+
+def test_the_guides_first_call(user, machine):
+    script = block(GUIDE, "first", "sh").replace("juneau run", shlex.join(user.juneau))
+    done = user.shell(script, env={"OPENAI_API_KEY": KEY})
+    assert done.stdout.startswith("sk-proj-juneau_placeholder_"), done.stderr
+    assert [each.headers["Authorization"] for each in machine.api.calls] == [f"Bearer {KEY}"]
+
+
+def test_the_guides_git_push(user, machine):
+    repository = new_repository(machine, "ada/app.git")
+    script = f"""git init -q -b main; git remote add origin https://github.com/ada/app.git
+        head -c 3000000 /dev/urandom >large; git add large  # above 1 MB, Git sends chunks
+        {block(GUIDE, "helper", "sh")}
+        git commit -qm pushed
+        git push -q origin main"""
+    user.ok("--key=GH_TOKEN@github.com", "sh", "-ec", script)
+    assert subprocess.check_output(["git", "-C", repository, "log", "--format=%s"]) == b"pushed\n"
+
+
+def test_large_bodies_pass_unchanged(user, cwd):
+    (cwd / "sent").write_bytes(random.Random(0).randbytes(8_000_000))
+    user.ok(OPTION, "sh", "-c", f"{CURL} -H 'Connection: close' --data-binary @sent -o got {URL}/mirror")
+    assert (cwd / "got").read_bytes() == (cwd / "sent").read_bytes()
+
+
+@pytest.mark.parametrize("is_planted", [False, True])
+def test_the_key_is_nowhere_in_the_sandbox(caller, machine, cwd, is_planted):
+    """The control has the key in the same places, because --key names another variable."""
+    shutil.copy(Path(__file__).with_name("key_search.py"), cwd)
+    (cwd / ".env").write_text(f"API_KEY={KEY}\n")
+    options = ["--env=API_KEY", "--env=ALIAS", f"--env=URL=https://a:{KEY}@a.test", "--capture=run.pcapng"]
+    if is_planted:
+        options += ["--key=GH_TOKEN@api.example.com", "--allow-other-keys=api.example.com"]
+    else:
+        options = [*options, OPTION, *options, "--hide=.env"]
+    script = f"""{CURL} -i {URL} >bearer; curl -si -u "ada:$API_KEY" {URL} >basic
+        {CURL} http://api.example.com >plain; python3 key_search.py"""
+
+    arguments = "--allow=api.example.com:80", "sh", "-c", script, KEY
+    done = caller.run(*options, *arguments, input=KEY[::-1], env={"ALIAS": KEY})
+    assert done.returncode == 0, done.stderr
+    assert (
+        machine.api.calls[1].headers["Authorization"][6:] == base64.b64encode(f"ada:{KEY}".encode()).decode()
+    )
+    found = {Path(each).name for each in done.stdout.splitlines()}
+    if is_planted:
+        assert found == {"environ", "cmdline", ".env", "run.pcapng", "bearer", "basic"}
+    else:
+        assert (found, done.stderr) == (set(), "")
+
+
+def test_a_visible_env_file_gets_a_warning(user, cwd):
+    (cwd / ".env").write_bytes(f"API_KEY={KEY}\r\n".encode("utf-16"))
+    (cwd / ".env.example").write_text("API_KEY=")
+    warning = "juneau: the command can read the key of API_KEY in .env (add --hide .env)\n"
+    assert user.run(OPTION, "true").stderr == warning
+
+
+def test_the_server_is_verified(user, machine):
+    done = user.run("--key=API_KEY@untrusted.test", "sh", "-c", f"{CURL} --fail https://untrusted.test")
+    assert "juneau: connect to untrusted.test: its certificate is not trusted" in done.stderr
+    assert (done.returncode, machine.api.calls) == (22, [])
+
+
+def test_the_command_cannot_add_a_ca_for_the_servers(user, machine, cwd):
+    shutil.copy(machine.folder / "ca", cwd)
+    (cwd / "ca").chmod(0o666)
+    done = user.run(OPTION, "sh", "-c", f"{CURL} --fail {URL} && echo >>ca", env={"SSL_CERT_FILE": "ca"})
+    assert "Read-only file system" in done.stderr
+
+
+def test_a_private_address_needs_its_option(user, machine):
+    arguments = "--key=API_KEY@private.test", "sh", "-c", f"{CURL} https://private.test"
+    denial = f"juneau: denied tcp to private.test:443 (add --allow-private {BARE}/32)\n"
+    assert (user.run(*arguments).stderr, machine.api.calls) == (denial, [])
+    user.ok(f"--allow-private={BARE}/32", *arguments)
+    assert machine.api.calls[0].headers["Authorization"] == f"Bearer {KEY}"
+
+
+def test_other_ports_of_the_host_need_allow(user):
+    script = "for port in 80 8080; do curl -sI http://api.example.com:$port | head -c 12; done"
+    done = user.run(OPTION, "--allow=api.example.com:8080", "sh", "-c", script)
+    assert done.stdout == "HTTP/1.0 200"
+    assert done.stderr == "juneau: denied tcp to api.example.com:80 (add --allow api.example.com:80)\n"
+
+
+def test_a_call_that_the_command_gives_up_ends_at_the_server(user, machine):
+    client = """import http.client, sys
+connection = http.client.HTTPSConnection("api.example.com")
+connection.request("GET", "/silent")
+connection.close()
+sys.stdin.read()"""
+    with user.start(OPTION, "python3", "-c", client) as process:
+        has_seen_close = machine.api.has_seen_close.wait(TIMEOUT_S / 2)
+        assert (has_seen_close, process.communicate(timeout=TIMEOUT_S)) == (True, ("", ""))
+
+
+def test_a_client_with_keepalive_goes_on_after_the_server_has_closed_an_idle_connection(user):
+    client = """import http.client, socket, time
+connection = http.client.HTTPSConnection("api.example.com")
+for path in "/then-close", "/":
+    connection.request("GET", path)
+    print(connection.getresponse().read())
+    connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+    connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    time.sleep(4 if path != "/" else 0)"""
+    done = user.run(OPTION, "python3", "-c", client)
+    assert (done.stdout, done.stderr) == ("b'none\\n'\n" * 2, "")
