@@ -12,13 +12,10 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from juneau.model.domain_patterns import parse_name
-from juneau.run.paths import read_untrusted
-
-if TYPE_CHECKING:
-    from juneau.run.confinement import Confinement
+from juneau.run.paths import Paths, read_untrusted
 
 _SHORTEST: Final = 8
 """A shorter key would often occur in answers by chance, and masking would then damage them."""
@@ -77,18 +74,16 @@ class Keys:
             text = text.replace(key, self._placeholders[key])
         return text
 
-    def warnings(self, confinement: Confinement) -> Iterator[str]:
+    def warnings(self, paths: Paths, profiles: Sequence[Path]) -> Iterator[str]:
         """Yield a warning for each file such as `.env`, and each profile, that shows the command a key."""
-        if not self._keys:
-            return
-        candidates = [*confinement.profiles]
+        candidates = [*profiles]
         with suppress(OSError):
             candidates += sorted({*Path().glob(".env*"), *Path().glob("*.env")})
 
         for path in candidates:
             real = Path(os.path.realpath(path))
             with suppress(OSError):
-                if not (confinement.paths.shows(real) and real.is_file() and str(path).isprintable()):
+                if not (paths.shows(real) and real.is_file() and str(path).isprintable()):
                     continue
                 content = read_untrusted(real, _LARGEST_FILE).replace(b"\0", b"")  # it may be UTF-16
                 names = " and ".join(name for name, key in self._keys.items() if key.encode() in content)

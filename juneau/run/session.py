@@ -70,7 +70,7 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         hints = [*advice.for_files(confinement), *streams.hints]
         confinement.warnings += advice.for_hidden(confinement)  # the guard would deny us the index
         if network.keys:
-            confinement.warnings += network.keys.warnings(confinement)
+            confinement.warnings += network.keys.warnings(confinement.paths, confinement.profiles)
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads
         guard = _guard(confinement, network)
         env: dict[str, str] = {}
