@@ -26,6 +26,7 @@ jobs:
           - test-python-3.15
           - test-lowest
           - test-compiled
+          - test-agents
           - test-gvisor
           - test-kernels
           - test-arm64
