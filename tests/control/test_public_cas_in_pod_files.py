@@ -16,7 +16,7 @@ NTP = {"/etc/chrony/chrony.conf": "server 10.80.0.3\n"}
 
 def run_init_container(root):
     """Run its command with `root` in the place of the image's file system."""
-    (root / "juneau-files-0").mkdir()
+    (root / "juneau-files-0").mkdir(exist_ok=True)
     program, option, script = with_files(POD, TRUST, Installation()).init_containers[0].command
     script = script.replace("/juneau-files", f"{root}/juneau-files").replace("cat /etc", f"cat {root}/etc")
     return subprocess.run([program, option, script], capture_output=True, text=True, check=False)
@@ -29,6 +29,14 @@ def test_the_file_has_the_cas_of_the_image(tmp_path, bundle):
     (tmp_path / bundle).write_text(public)
     assert run_init_container(tmp_path).returncode == 0
     assert (tmp_path / "juneau-files-0/ca.pem").read_text() == f"# it's first\n{public}\nour CA\n"
+
+
+def test_the_file_replaces_a_directory_that_was_created_for_its_mount(tmp_path):
+    (tmp_path / "etc/ssl/certs").mkdir(parents=True)
+    (tmp_path / "etc/ssl/certs/ca-certificates.crt").write_text("public")
+    (tmp_path / "juneau-files-0/ca.pem").mkdir(parents=True)
+    assert run_init_container(tmp_path).returncode == 0
+    assert (tmp_path / "juneau-files-0/ca.pem").read_text() == "# it's first\npublic\nour CA\n"
 
 
 def test_an_image_without_them_fails_with_the_cause(tmp_path):

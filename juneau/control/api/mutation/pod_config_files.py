@@ -114,11 +114,14 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     for path, text in files.items():
         directory, _, name = path.rpartition("/")
         volume = volumes.setdefault(directory, f"{WRITER}-{len(volumes)}")
-        commands.append(f"{_print_command(text)} > {shlex.quote(f'/{volume}/{name}')}")
+        target = shlex.quote(f"/{volume}/{name}")
         if has_cas(text):
             # All containers share the file, so one could replace the CAs that another trusts. Only the file
             # is read-only, because containers may write beside it.
             ca_mounts.append(VolumeMount(name=volume, mount_path=path, sub_path=name, read_only=True))
+            # A container that another webhook has moved before ours gets a new directory for that mount.
+            commands.append(f"{{ rmdir {target} 2>/dev/null || true; }}")
+        commands.append(f"{_print_command(text)} > {target}")
 
     first = [_with_mounts(each, volumes, ca_mounts) for each in spec.init_containers if each is not writer]
     if files:  # other webhooks may have changed an earlier writer, for example its image
