@@ -84,8 +84,9 @@ def measure(vpcs: int, rounds: int) -> tuple[Server, Server]:
         print(subnets.manifests(vpcs, per_vpc=1, pods=pods), database, file=file, flush=True)
 
         with lab(Settings(pin=False), Path(file.name), ["examples/flags/flags.py:Flags"]) as up:
+            # The service gets the first free address of each Subnet, before any Pod does.
             clients = [
-                (find_pod(up, name).netns, f"http://10.0.{n}.8:8000/flags") for name, n in pods.items()
+                (find_pod(up, name).netns, f"http://10.0.{n}.4:8000/flags") for name, n in pods.items()
             ]
             worker = Server(node_pids(up)[-1], clients)
             worker.wait_until_ready()

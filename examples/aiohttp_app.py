@@ -1,4 +1,4 @@
-"""An unmodified aiohttp application at `.3` of every Subnet, port 80.
+"""An unmodified aiohttp application at `aiohttpapp.juneau`, port 80.
 
 If the environment variable CERT names a PEM file with key and certificate, it also serves TLS on port 443.
 
@@ -50,8 +50,6 @@ def create_app():
 
 
 class AiohttpApp(VirtualService):
-    offset = 3
-
     async def serve(self, vpc):
         """Start the web server for one VPC. It keeps running after this method returns."""
         runner = web.AppRunner(create_app())  # one for each VPC

@@ -1,4 +1,4 @@
-"""An ASGI application on uvicorn, at `.4` of every Subnet, port 80.
+"""An ASGI application on uvicorn, at `asgiapp.juneau`, port 80.
 
 juneau lab up -f examples/demo --service examples/asgi_app.py:AsgiApp
 
@@ -54,7 +54,5 @@ async def echo(receive, send):
 
 
 class AsgiApp(VirtualService):
-    offset = 4
-
     async def serve(self, vpc):
         await uvicorn.Server(uvicorn.Config(app, port=80, log_config=None)).serve()

@@ -25,6 +25,8 @@ async def handle(reader, writer):
 class Hello(VpcService):
     """Answers in every Subnet at `.3`: `juneau lab up … --service examples/hello.py:Hello`."""
 
+    # The demo shows two VPCs that call the very same address. No Pod ever gets .3, but on a cluster the
+    # built-in NTP, syslog and HTTP proxy take that address wherever they are enabled.
     offset = 3
     tcp_ports = (8080,)
     handle_tcp = staticmethod(handle)

@@ -1,4 +1,4 @@
-"""The mail server aiosmtpd at `.5` of every Subnet, port 25. It writes received mail to the lab's log.
+"""The mail server aiosmtpd at `smtp.juneau`, port 25. It writes received mail to the lab's log.
 
 If the environment variable CERT names a PEM file with key and certificate, it offers STARTTLS.
 
@@ -36,8 +36,6 @@ class Session(SMTP):
 
 
 class Smtp(VirtualService):
-    offset = 5
-
     def __init__(self):
         self.tls = None
         if "CERT" in os.environ:

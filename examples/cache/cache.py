@@ -14,7 +14,6 @@ MIN_SESSION_S = 1
 
 
 class Cache(VpcService, connects_to_pods=False):
-    offset = 5
     tcp_ports = (6379,)
     tcp_limits = TcpLimits(connections=256, connections_per_client=64)  # each takes a connection of Redis
     pod_env = {"REDIS_URL": "redis://{address}:6379"}

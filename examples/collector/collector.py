@@ -15,7 +15,6 @@ INTERVAL_S = 10
 
 
 class Collector(VpcService, connects_to_pods=False):
-    offset = 6
     udp_ports = (8125,)
     pod_env = {"STATSD_HOST": "{address}"}
 

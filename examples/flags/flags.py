@@ -61,7 +61,6 @@ Instrumentator().instrument(app)  # without `expose`, which would show tenants t
 
 
 class Flags(VpcService, app=app, start_timeout_s=20):
-    offset = 8
     pod_env = {"FLAGS_URL": "http://{address}:8000"}
 
     async def start(self):

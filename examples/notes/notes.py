@@ -17,7 +17,6 @@ return 1
 
 
 class Notes(VpcService, connects_to_pods=False):
-    offset = 6
     tcp_ports = (7000,)
     stream_limit = LONGEST_LINE
     pod_env = {"NOTES": "{address}:7000"}

@@ -20,7 +20,6 @@ DATABASE_ERRORS = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError)  # a 
 
 
 class Orders(VpcService, connects_to_pods=False, start_timeout_s=20):
-    offset = 7
     tcp_ports = (7000,)
     pod_env = {"ORDERS": "{address}:7000"}
 

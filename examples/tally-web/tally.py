@@ -18,7 +18,6 @@ class TallySettings(ServiceSettings):
 
 class Tally(VpcService, app=app):  # each VPC gets an object of its own
     name = "tally"
-    offset = 5  # 10.80.0.5 in the Subnet 10.80.0.0/24
     settings_class = TallySettings
     pod_env = {"TALLY_URL": "http://{address}:8000"}
 

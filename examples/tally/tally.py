@@ -24,7 +24,6 @@ async def read_name(reader):
 
 class Tally(VpcService, connects_to_pods=False):  # each VPC gets an object of its own
     name = "tally"
-    offset = 5  # 10.80.0.5 in the Subnet 10.80.0.0/24
     tcp_ports = (7000,)
     settings_class = TallySettings
     pod_env = {"TALLY": "{address}:7000"}

@@ -20,4 +20,4 @@ def create_app():
 
 
 class Whoami(VpcService, app=create_app):
-    offset = 3
+    """Pods reach it at whoami.juneau:8000."""

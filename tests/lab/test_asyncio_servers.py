@@ -22,15 +22,15 @@ SERVICES = (
     EXAMPLES / "smtp.py:Smtp",
     Path(__file__).with_name("starttls_service.py:StartTls"),
 )
-AIOHTTP, UVICORN, SMTP, STREAMS = (f"10.80.0.{offset}" for offset in (3, 4, 5, 6))
+AIOHTTP, UVICORN, SMTP, STREAMS = (f"{name}.juneau" for name in ("aiohttpapp", "asgiapp", "smtp", "starttls"))
 CONNECTS = ("-w", "%{num_connects}\\n")
 
 
 @pytest.fixture(scope="module")
 def cert(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Certificate and key of all virtual addresses in one PEM file."""
+    """Certificate and key of all services in one PEM file."""
     file = tmp_path_factory.mktemp("cert") / "cert.pem"
-    names = ",".join(f"IP:{address}" for address in (AIOHTTP, SMTP, STREAMS))
+    names = ",".join(f"DNS:{name}" for name in (AIOHTTP, SMTP, STREAMS))
     command = [
         "openssl",
         "req",
@@ -112,7 +112,7 @@ def test_aiohttp_with_tls(shared: LabCli, cert: Path):
 
 
 def test_https_with_openssl(shared: LabCli, cert: Path):
-    check = ("-CAfile", str(cert), "-verify_return_error", "-verify_ip", AIOHTTP)
+    check = ("-CAfile", str(cert), "-verify_return_error", "-verify_hostname", AIOHTTP)
     request = "GET / HTTP/1.1\r\nHost: vip\r\nConnection: close\r\n\r\n"
     for version in ("-tls1_2", "-tls1_3"):
         client = ("openssl", "s_client", "-connect", f"{AIOHTTP}:443", version, *check, "-ign_eof")
@@ -185,7 +185,7 @@ with smtplib.SMTP({SMTP!r}, timeout=60) as client:
 
 
 def test_smtp_with_openssl(shared: LabCli, cert: Path):
-    check = ("-CAfile", str(cert), "-verify_return_error", "-verify_ip", SMTP)
+    check = ("-CAfile", str(cert), "-verify_return_error", "-verify_hostname", SMTP)
     client = ("openssl", "s_client", "-connect", f"{SMTP}:25", "-starttls", "smtp", *check, "-ign_eof")
     output = run(shared, "blue", *client, input="EHLO pod\r\nQUIT\r\n")
     assert "Verify return code: 0 (ok)" in output
@@ -193,7 +193,7 @@ def test_smtp_with_openssl(shared: LabCli, cert: Path):
 
 
 def test_a_stream_writer_starts_tls(shared: LabCli, cert: Path):
-    check = ("-CAfile", str(cert), "-verify_return_error", "-verify_ip", STREAMS)
+    check = ("-CAfile", str(cert), "-verify_return_error", "-verify_hostname", STREAMS)
     client = ("openssl", "s_client", "-connect", f"{STREAMS}:2525", "-starttls", "smtp", *check, "-ign_eof")
     assert "by TLSv1.3 you said hello" in run(shared, "blue", *client, input="hello\n")
 

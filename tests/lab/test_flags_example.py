@@ -67,7 +67,7 @@ def test_it_serves_two_vpcs_and_a_successor(tmp_path, database):
 
     def call(name, method, path):
         return lab.in_pod(
-            name, "curl", "-sm60", "--noproxy", "*", "-X", method, f"10.80.0.8:8000{path}"
+            name, "curl", "-sm60", "--noproxy", "*", "-X", method, f"flags.juneau:8000{path}"
         ).stdout
 
     with isolated_host(tmp_path) as lab:

@@ -13,7 +13,7 @@ from tests.timing.waiting import wait_until
 
 EXAMPLE = ROOT / "examples/orders/orders.py"
 VPCS = [f"v{number:02}" for number in range(100)]
-ASK = "bash", "-c", "cat </dev/tcp/10.80.0.7/7000"
+ASK = "bash", "-c", "cat </dev/tcp/orders.juneau/7000"
 
 
 def test_it_has_under_80_lines():

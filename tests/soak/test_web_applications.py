@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(1800)]
 
 PROJECT = Path(__file__).with_name("django_project")
 SERVICES = f"--service={ROOT}/examples/flags/flags.py:Flags", f"--service={PROJECT}/service.py:Notes"
-URLS = "10.80.0.8:8000/flags", "10.80.0.9:8000/notes"
+URLS = "flags.juneau:8000/flags", "10.80.0.9:8000/notes"
 CURL = "curl", "-fsSm120", "--noproxy", "*"
 
 STAYING = [f"staying{number}" for number in range(30)]

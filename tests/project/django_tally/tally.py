@@ -22,7 +22,6 @@ class TallySettings(ServiceSettings):
 
 class Tally(VpcService, app=get_wsgi_application()):
     name = "tally"
-    offset = 5
     settings_class = TallySettings
     pod_env = {"TALLY_URL": "http://{address}:8000"}  # noqa: RUF012
 
