@@ -186,6 +186,12 @@ def reader_of(protocol: asyncio.BaseProtocol | None) -> asyncio.StreamReader | N
     return getattr(protocol, "_stream_reader", None)
 
 
+def mark_over_tls(protocol: asyncio.BaseProtocol) -> None:
+    """Tell the protocol of asyncio's streams that TLS is below it. Other protocols stay as they are."""
+    if isinstance(protocol, asyncio.StreamReaderProtocol):
+        protocol._over_ssl = True  # type: ignore[attr-defined]
+
+
 def is_writing_paused(protocol: asyncio.BaseProtocol | None) -> bool:
     """Return whether the protocol of asyncio's streams has got `pause_writing`, and no `resume_writing`."""
     return bool(getattr(protocol, "_paused", False))

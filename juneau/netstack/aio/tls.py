@@ -10,7 +10,12 @@ import asyncio
 from ssl import SSLContext
 from typing import NamedTuple, TypeGuard
 
-from juneau.netstack.aio.asyncio_internals import SSLProtocol, feed_buffered_protocol, tls_transport_of
+from juneau.netstack.aio.asyncio_internals import (
+    SSLProtocol,
+    feed_buffered_protocol,
+    mark_over_tls,
+    tls_transport_of,
+)
 from juneau.netstack.aio.tls_protocol import TlsProtocol
 
 
@@ -98,6 +103,9 @@ async def start_tls(
     )
     transport.pause_reading()  # no data may arrive before SSLProtocol.connection_made
     transport.set_protocol(tls)
+    # The peer's close_notify may arrive with the end of the handshake, before this function returns. A stream
+    # would then ask to stay half-open, which TLS cannot, and asyncio would log a warning.
+    mark_over_tls(protocol)
 
     def connect() -> None:
         tls.connection_made(transport)

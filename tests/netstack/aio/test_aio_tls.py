@@ -81,6 +81,36 @@ async def test_start_tls(backend: Backend, tls: Tls) -> None:
     server.close()
 
 
+@pytest.mark.parametrize("backend", ["juneau"], indirect=True)  # a plain loop has asyncio's own start_tls
+async def test_close_notify_with_the_end_of_start_tls_logs_no_warning(backend, tls, caplog):
+    received = asyncio.get_running_loop().create_future()
+
+    async def handle(reader, writer):
+        await writer.start_tls(tls.server)
+        received.set_result(await reader.read())
+        writer.close()
+
+    server = await backend.start_server(handle)
+    reader, writer = await within(backend.open_connection(addr_of(server)))
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = tls.client.wrap_bio(incoming, outgoing, **NAME)
+    while True:
+        try:
+            client.do_handshake()
+            break
+        except ssl.SSLWantReadError:
+            writer.write(outgoing.read())
+            incoming.write(await within(reader.read(65536)))
+    with pytest.raises(ssl.SSLWantReadError):
+        client.unwrap()
+    writer.write(outgoing.read())  # Finished and close_notify
+
+    assert await within(received) == b""
+    assert [each for each in caplog.messages if "eof_received" in each] == []
+    writer.close()
+    server.close()
+
+
 async def test_start_tls_refused_by_the_client(backend: Backend, tls: Tls) -> None:
     failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
