@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,14 @@ def test_the_reference_has_each_field_default_limit_and_counter(monkeypatch):
         assert re.search(rf"(?m)^\| `{name}`[^|]*\| {default} \|", text), name
     for reason in Reason:
         assert re.search(rf"`{reason.counter}`[^|]*\| {reason.status} \|", text), reason
+
+
+def test_the_guides_patterns_for_real_apis_are_those_of_the_tested_file():
+    rules = tomllib.loads((SOURCE / "example/real-apis.rules.toml").read_text())["rule"]
+    section = (ROOT / GUIDE).read_text().partition("## Use real APIs")[2].partition("\n## ")[0]
+    shown = set(re.findall(r'"([A-Z]+ /[^"]*)"', section))
+    assert shown
+    assert shown <= {line for rule in rules for line in rule["allow"]}
 
 
 FURTHER_CHECKS = r"""

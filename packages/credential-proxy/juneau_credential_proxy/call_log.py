@@ -1,133 +1,93 @@
-"""One line of JSON for each call of a VPC.
-
-juneau drops a worker's output above 100 kB a second. So each VPC writes at a limited rate, and its further
-lines wait. Otherwise one tenant could displace the lines of others, or hide a call of its own.
-"""
+"""One line of JSON for each call of a VPC, and a summary of what was above the VPC's rate."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
 import time
-from collections import Counter, deque
-from collections.abc import Callable
+from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 
 from juneau.services import PodIdentity
-from juneau_credential_proxy.quotas import TokenBucket
-from juneau_credential_proxy.rules_file import Limits
+from juneau_credential_proxy.log_writer import LogWriter
 
-log = logging.getLogger("credential_proxy.calls")
-
-BYTES_PER_CALL: Final = 500
-"""For each of its `calls_per_second`, a VPC may write so many bytes a second. A usual line has about 400."""
-_PREFIX_BYTES: Final = 90
-"""What the worker puts before a message: the time, the level, and the names of the package and the logger."""
 _LONGEST_PATH: Final = 200
-_BATCH_S: Final = 0.05
-"""Lines are collected for so long, because each write wakes the node daemon, which passes the line on."""
 _SUMMARY_S: Final = 10.0
-_PODS_IN_SUMMARY: Final = 3
+
+
+class Caller(NamedTuple):
+    """How the log names a Pod. A Pod whose access is revoked has no ServiceAccount here."""
+
+    namespace: str | None = None
+    pod: str | None = None
+    service_account: str | None = None
+
+    @classmethod
+    def of(cls, pod: PodIdentity) -> Self:
+        return cls(pod.namespace, pod.name, pod.service_account)
 
 
 @dataclass(slots=True)
 class CallRecord:
-    pod: PodIdentity | None
+    caller: Caller
     host: str | None
     method: str | None = None
     path: str | None = None
     """The path without the query, which often contains secrets of the caller."""
     status: int | None = None
     """The status that the Pod has got, or None if it has got no answer."""
+    is_allowed: bool = False
     key_file: str | None = None
-    """It is None unless a rule has allowed the call."""
     error: str | None = None
     began_at: float = field(default_factory=lambda: time.time())
 
 
 class CallLog:
-    def __init__(self, vpc: str, limits: Callable[[], Limits]) -> None:
+    def __init__(self, writer: LogWriter, vpc: str, node: str) -> None:
+        self._writer = writer
         self._vpc = vpc
-        self._limits = limits
-        self._bucket = TokenBucket()
-        self._waiting: deque[str] = deque()
-        self._batch_timer: asyncio.TimerHandle | None = None
-        self._above_rate: Counter[str] = Counter()
-        """The number of refusals above the rate since the last summary, by NAMESPACE/POD."""
+        self._node = node
+        self._above_rate: Counter[Caller] = Counter()
+        """The number of refusals above the rate since the last summary."""
         self._first_above_rate_at = 0.0
 
-    @property
-    def is_full(self) -> bool:
-        """Whether so many lines wait that further calls must be refused. It takes very long lines."""
-        limits = self._limits()
-        return len(self._waiting) >= limits.burst + limits.open_calls + limits.calls_per_second
+    def has_room(self) -> bool:
+        """Return whether the VPC may begin a further call. The line of a call that has begun always fits."""
+        return self._writer.has_room_for(self._vpc)
 
     def add(self, call: CallRecord) -> None:
-        pod = call.pod
-        line: dict[str, Any] = {
-            "time": _timestamp(call.began_at),
-            "vpc": self._vpc,
-            "namespace": pod and pod.namespace,
-            "pod": pod and pod.name,
-            "service_account": pod and pod.service_account,
+        fields: dict[str, Any] = {
             "host": call.host,
             "method": call.method and call.method[:16],
             "path": call.path and call.path[:_LONGEST_PATH],
             "status": call.status,
             "ms": round((time.time() - call.began_at) * 1000),
         }
-        if call.key_file is not None:
-            line["key_file"] = call.key_file
+        if call.is_allowed:
+            fields["key_file"] = call.key_file
         if call.error is not None:
-            line["error"] = call.error
-        self._waiting.append(json.dumps(line))
-        if self._batch_timer is None:
-            self._batch_timer = asyncio.get_running_loop().call_later(_BATCH_S, self._end_batch)
+            fields["error"] = call.error
+        self._add_line(call.began_at, call.caller, fields)
 
-    def count_above_rate(self, pod: PodIdentity | None) -> None:
-        """Count a refused call for the next summary. It gets no line of its own."""
+    def count_above_rate(self, caller: Caller) -> None:
+        """Count a call for the next summary. It has not reached a server, and gets no line of its own."""
         if not self._above_rate:
             self._first_above_rate_at = time.time()
-        self._above_rate[f"{pod.namespace}/{pod.name}" if pod else "unknown"] += 1
+        self._above_rate[caller] += 1
 
     def tick(self) -> None:
-        if time.time() - self._first_above_rate_at >= _SUMMARY_S:
-            self._add_summary()
-        self._write_within_rate()
+        if time.time() - self._first_above_rate_at >= _SUMMARY_S and self.has_room():
+            self.add_summary()
 
-    def close(self) -> None:
-        """Write all that waits, because the VPC's object stops."""
-        self._add_summary()
-        while self._waiting:
-            log.info("%s", self._waiting.popleft())
-
-    def _end_batch(self) -> None:
-        self._batch_timer = None
-        self._write_within_rate()
-
-    def _add_summary(self) -> None:
-        if not self._above_rate:
-            return
-        line = {
-            "time": _timestamp(self._first_above_rate_at),
-            "vpc": self._vpc,
-            "refused_above_rate": self._above_rate.total(),
-            "top_pods": dict(self._above_rate.most_common(_PODS_IN_SUMMARY)),
-        }
-        self._waiting.append(json.dumps(line))
+    def add_summary(self) -> None:
+        for caller, count in self._above_rate.items():
+            # `top_pods` repeats the other fields, for readers of 0.11.0's one summary for all Pods.
+            name = f"{caller.namespace}/{caller.pod}" if caller.pod else "unknown"
+            fields = {"refused_above_rate": count, "top_pods": {name: count}}
+            self._add_line(self._first_above_rate_at, caller, fields)
         self._above_rate.clear()
 
-    def _write_within_rate(self) -> None:
-        rate = self._limits().calls_per_second * BYTES_PER_CALL
-        while self._waiting:
-            cost = len(self._waiting[0]) + _PREFIX_BYTES
-            # At a very low rate, a long line would never fit into a bucket of one second.
-            if not self._bucket.take(rate, max(rate, cost), cost):
-                break
-            log.info("%s", self._waiting.popleft())
-
-
-def _timestamp(seconds: float) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+    def _add_line(self, seconds: float, caller: Caller, fields: dict[str, Any]) -> None:
+        timestamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+        line = {"time": timestamp, "node": self._node, "vpc": self._vpc, **caller._asdict(), **fields}
+        self._writer.add(self._vpc, json.dumps(line))

@@ -3,38 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
 import h11
 
-from juneau.services import Draining, PodIdentity
+from juneau.services import PodIdentity, pod_of
 from juneau_credential_proxy import request_checks
-from juneau_credential_proxy.call_log import CallLog, CallRecord
+from juneau_credential_proxy.call_log import CallRecord
 from juneau_credential_proxy.client_connection import ClientConnection
 from juneau_credential_proxy.configuration import Configuration, Rule
 from juneau_credential_proxy.http_connection import ConnectionFailed
-from juneau_credential_proxy.quotas import VpcQuota
-from juneau_credential_proxy.refusal import Reason, Refusal
+from juneau_credential_proxy.pod_connection import PodConnection
+from juneau_credential_proxy.refusal import Refusal
 from juneau_credential_proxy.request_checks import CheckedRequest
 from juneau_credential_proxy.rule_checks import RuledRequest, prepare_for_rules
-from juneau_credential_proxy.secret_watch import SecretWatch
 
-POD_HAS_GONE: Final = "the Pod has closed the connection"
-_ABOVE_RATE_DELAY_S: Final = 1.0
-"""A refusal above the rate is delayed, so that a client which retries in a loop costs little."""
-
-
-@dataclass(slots=True)
-class VpcState:
-    """What the calls of one VPC have in common."""
-
-    storage_key: str
-    secret: SecretWatch
-    quota: VpcQuota
-    log: CallLog
-    draining: Draining
+_POD_HAS_GONE: Final = "the Pod has closed the connection"
 
 
 @dataclass(slots=True)
@@ -46,20 +31,13 @@ class _Grant:
 
 
 class Call:
-    def __init__(
-        self,
-        vpc: VpcState,
-        connection: ClientConnection,
-        pod: PodIdentity | None,
-        host: str,
-        counters: Counter[str],
-    ) -> None:
-        self._vpc = vpc
+    def __init__(self, origin: PodConnection, connection: ClientConnection) -> None:
+        self._origin = origin
+        self._vpc = origin.vpc
         self._connection = connection
-        self._host = host
-        self._counters = counters
+        self._is_waiting = False
         self._grant: _Grant | None = None
-        self.record = CallRecord(pod, host)
+        self.record = CallRecord(origin.find_caller(), origin.host)
 
     async def answer(self, head: h11.Request | Refusal) -> None:
         """`head` is a Refusal if the request is not valid HTTP. Raises ConnectionFailed."""
@@ -68,17 +46,16 @@ class Call:
             record.method = head.method.decode()
             record.path = request_checks.path_text(head.target)
 
-        if self._vpc.log.is_full or not self._vpc.quota.take_call():
-            self._vpc.log.count_above_rate(record.pod)
-            await asyncio.sleep(_ABOVE_RATE_DELAY_S)
-            rate = self._vpc.secret.current.limits.calls_per_second
-            await self._refuse(Refusal(Reason.RATE, f"this VPC may make {rate} calls a second on this node"))
+        try:
+            await self._wait_for_admission()
+        except Refusal as refusal:
+            await self._refuse(refusal)
             return
 
         try:
             if isinstance(head, Refusal):
                 raise head
-            await self._forward(request_checks.check(head, self._host))
+            await self._forward(request_checks.check(head, self._origin.host))
         except Refusal as refusal:
             await self._refuse(refusal)
         except BaseException as error:
@@ -88,36 +65,56 @@ class Call:
             record.status = self._connection.status
             self._vpc.log.add(record)
 
+    async def _wait_for_admission(self) -> None:
+        self._is_waiting = True
+        try:
+            await self._vpc.quota.admit_call()
+        except (Refusal, asyncio.CancelledError):
+            # A line for each of these calls would have no limit on its rate.
+            self._vpc.log.count_above_rate(self.record.caller)
+            raise
+        finally:
+            self._is_waiting = False
+
     async def _forward(self, checked: CheckedRequest) -> None:
         record = self.record
         record.method = checked.method
         request = prepare_for_rules(checked)
-        rule = self._find_rule(record.pod, request)
-        assert record.pod is not None, "no rule allows an unknown caller"
+        pod = pod_of(self._origin.writer)  # its access may have been revoked while the call waited
+        rule = self._find_rule(pod, request)
+        assert pod is not None, "no rule allows an unknown caller"
 
-        with self._vpc.quota.open_call(record.pod.uid):
-            record.key_file = rule.credential.key_file
-            self._counters["forwarded"] += 1
+        # A client that has given up while it waited may have repeated its call already.
+        if self._origin.writer.is_closing():
+            record.error = _POD_HAS_GONE
+            return
+
+        with self._vpc.quota.open_call(pod.uid):
+            record.is_allowed = True
+            record.key_file = rule.key_file
+            self._origin.counters["forwarded"] += 1
             self._grant = _Grant(request, rule, self._vpc.secret.current)
             try:
-                await self._connection.forward(request.forwarded, rule.route())
+                await self._connection.forward(request.forwarded, rule.route(checked))
             finally:
                 self._grant = None
 
     async def _refuse(self, refusal: Refusal) -> None:
         self.record.error = str(refusal)
-        self._counters[refusal.reason.counter] += 1
+        self._origin.counters[refusal.reason.counter] += 1
         await self._connection.refuse(refusal.reason, f"credential-proxy: {refusal}\n".encode())
 
-    @property
-    def is_open(self) -> bool:
-        return self._grant is not None
-
-    def why_no_longer_allowed(self, pod: PodIdentity | None) -> str:
-        """Return why the call must end now, or "". `pod` is the caller's present identity."""
+    def why_it_must_end(self) -> str:
+        """Return why a call that waits or is open must end now, or "" if it may go on."""
         grant = self._grant
+        if self._origin.writer.is_closing() and (self._is_waiting or grant is not None):
+            return _POD_HAS_GONE
+        if grant is None:
+            return ""
+
+        pod = pod_of(self._origin.writer)
         current = self._vpc.secret.current
-        if grant is None or (pod is not None and current is grant.configuration):
+        if pod is not None and current is grant.configuration:
             return ""
 
         try:
@@ -125,19 +122,21 @@ class Call:
         except Refusal as refusal:
             return f"the call was ended: {refusal}"
         # A new key in the same file ends nothing, so that a rotation interrupts no stream.
-        if rule.credential.key_file != grant.rule.credential.key_file:
+        if rule.key_file != grant.rule.key_file:
             return "the call was ended: its rule has another key_file now"
+        if grant.rule.keeps_authorization and not rule.keeps_authorization:
+            return "the call was ended: its rule no longer has keep_authorization"
         grant.configuration = current
         return ""
 
     def _find_rule(self, pod: PodIdentity | None, request: RuledRequest) -> Rule:
         current = self._vpc.secret.current
-        return current.find_rule(pod, self._vpc.storage_key, self._host, request.method, request.path)
+        return current.find_rule(pod, self._vpc.storage_key, self._origin.host, request.method, request.path)
 
 
 def _describe_end(error: BaseException) -> str:
     if isinstance(error, ConnectionFailed):
-        return POD_HAS_GONE
+        return _POD_HAS_GONE
     if isinstance(error, asyncio.CancelledError):
         return "the call was cut: it was idle for too long, or the service has stopped"
     return f"the proxy has failed with {type(error).__name__}"

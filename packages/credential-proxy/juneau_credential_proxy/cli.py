@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,15 +11,13 @@ from typing import Annotated, Final, NoReturn
 import typer
 from cryptography import x509
 
-from juneau_credential_proxy import configuration, host_certificates, rules_file
+from juneau_credential_proxy import configuration, host_certificates, rules_file, secret_warnings
 from juneau_credential_proxy.certificate_authority import CertificateAuthority, certificate_pem, key_pem
 
 _CA_CERTIFICATE: Final = "ca.crt"
 _CA_KEY: Final = "ca.key"
 _LARGEST_SECRET: Final = 2**20
 """Kubernetes refuses a Secret with more bytes."""
-_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""A storage key is a uid that Kubernetes has given to the Vpc."""
 
 app = typer.Typer(
     help="Prepare the Secret of juneau's credential proxy. See docs/operate/credential-proxy.md.",
@@ -123,6 +120,7 @@ def check(
     trusted = _read_cas(ca_certificates) if ca_certificates else []
     try:
         files = {path.name: path.read_bytes() for path in sorted(secret.iterdir()) if path.is_file()}
+        of_folder = list(secret_warnings.of_folder(secret))
     except OSError as error:
         _fail(f"{error.filename}: {error.strerror}")
 
@@ -132,7 +130,7 @@ def check(
         used.add(name)
         return files.get(name)
 
-    loaded = configuration.load(read, trusted)
+    loaded = configuration.load(read, trusted, files)
     if loaded.file_problem:
         _fail(loaded.file_problem)
 
@@ -147,22 +145,12 @@ def check(
 
     rules = [rule for of_caller in loaded.rules.values() for rule in of_caller]
     warnings = host_certificates.expiry_warnings(valid, now)
-    for rule in rules:
-        if rule.vpc_storage_key is None:
-            warnings.append(
-                f"{rule.name} has no vpc_storage_key, so a later tenant of that name gets its key"
-            )
-        elif not _UID.fullmatch(rule.vpc_storage_key):
-            warnings.append(
-                f"{rule.name} has a vpc_storage_key that is no UUID, so it probably matches no Vpc"
-                " (use the part before the dot in the Vpc's annotation storage.juneau.loutres.me/key)"
-            )
-    if not errors:  # an invalid rule's host and files would be listed too
-        for host in sorted(loaded.hosts_with_table - {rule.upstream.host for rule in rules}):
-            warnings.append(f'no rule has the host of [host."{host}"], so this table has no effect')
-        warnings += [
-            f"no rule needs {name}, but every node would get it" for name in files if name not in used
-        ]
+    warnings += [*of_folder, *secret_warnings.of_rules(loaded, files), *loaded.warnings]
+    if not errors:  # an invalid rule's files would be listed too
+        for name in sorted(files.keys() - used):
+            warnings.append(f"no rule needs {name}, but every node would get it")
+            if name.endswith(".toml"):
+                warnings[-1] += f" (if it has rules, call it NAME.{rules_file.FILE_NAME})"
 
     for error_text in errors:
         typer.echo(f"error: {error_text}", err=True)

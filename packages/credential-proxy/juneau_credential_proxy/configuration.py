@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, TypeAlias
 
 from cryptography import x509
 
@@ -13,20 +13,20 @@ from juneau.services import PodIdentity
 from juneau_credential_proxy import host_certificates, rules_file
 from juneau_credential_proxy.credential import Credential, make_credential
 from juneau_credential_proxy.forwarding import Route
+from juneau_credential_proxy.host_tables import HostTables
 from juneau_credential_proxy.path_rules import RequestPath
 from juneau_credential_proxy.refusal import Reason, Refusal
+from juneau_credential_proxy.request_checks import CheckedRequest
 from juneau_credential_proxy.rules_file import (
     FILE_NAME,
-    HostEntry,
     InvalidEntry,
     Limits,
     Permission,
+    ReadFile,
     RuleEntry,
+    RulesFile,
 )
-from juneau_credential_proxy.upstream import Upstream, parse_cas
-
-ReadFile: TypeAlias = Callable[[str], bytes | None]
-"""Returns the content of a file of the Secret, or None if that file is missing or unreadable."""
+from juneau_credential_proxy.upstream import Upstream
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,29 +35,42 @@ class Rule:
     """How messages name the rule, such as `rule 2 (shop/agent to api.example.com)`."""
     vpc_storage_key: str | None
     permissions: tuple[Permission, ...]
-    credential: Credential
+    credential: Credential | None
+    """It is None if the rule has `no_key`."""
+    keeps_authorization: bool
     upstream: Upstream
 
-    def allows(self, method: str, path: RequestPath) -> bool:
+    @property
+    def key_file(self) -> str | None:
+        return self.credential.key_file if self.credential else None
+
+    def lists(self, method: str, path: RequestPath) -> bool:
         return any(each.method == method and each.path.matches(path) for each in self.permissions)
 
-    def route(self) -> Route:
+    def route(self, request: CheckedRequest) -> Route:
         credential = self.credential
-        return Route(self.upstream, [(credential.header, credential.value)], credential.masks)
+        if credential is not None:
+            return Route(self.upstream, [(credential.header, credential.value)], credential.masks)
+        if not self.keeps_authorization:
+            return Route(self.upstream, [], ())
+        given = request.head.headers.raw_items()
+        return Route(self.upstream, [each for each in given if each[0].lower() == b"authorization"], ())
 
 
 @dataclass(slots=True)
 class Configuration:
     file_problem: str = ""
-    """Why the file of rules as a whole is unusable, or "" if it is usable."""
+    """Why no file of rules is usable, or "" if at least one is."""
     problems: list[str] = field(default_factory=list)
-    """A message for each invalid entry or certificate."""
+    """A message for each invalid file, entry or certificate."""
+    warnings: list[str] = field(default_factory=list)
+    """A message for each host's table that is valid but has no effect."""
     limits: Limits = field(default_factory=Limits)
     rules: dict[tuple[str, str, str], list[Rule]] = field(default_factory=dict)
-    """The valid rules by namespace, ServiceAccount and host, in the order of the file."""
+    """The valid rules by namespace, ServiceAccount and host, in the order in which they are tried."""
     with_invalid_rule: set[tuple[str, str, str]] = field(default_factory=set)
     """The namespace, ServiceAccount and host of each invalid rule."""
-    hosts_with_table: set[str] = field(default_factory=set)
+    has_invalid_file: bool = False
     expiries: dict[str, datetime] = field(default_factory=dict)
     """When the certificate of each host expires."""
 
@@ -73,10 +86,12 @@ class Configuration:
         subject = pod.namespace, pod.service_account, host
         of_caller = self.rules.get(subject, ())
         of_vpc = [rule for rule in of_caller if rule.vpc_storage_key in (None, storage_key)]
-        for rule in of_vpc:
-            if rule.allows(method, path):
-                return rule
+        rule = _first_allowing(of_vpc, method, path)
+        if rule is not None:
+            return rule
 
+        if path.ambiguity:
+            raise Refusal(Reason.BAD_REQUEST, f"only the pattern /** allows this path: {path.ambiguity}")
         caller = f"ServiceAccount {pod.namespace}/{pod.service_account}"
         if of_vpc:
             message = f"no rule allows {caller} to {method} this path"
@@ -86,32 +101,46 @@ class Configuration:
             message = f"no rule allows {caller} to call {host}"
         if subject in self.with_invalid_rule:
             message += " (one of its rules is invalid, and the operator's log says why)"
+        elif self.has_invalid_file:
+            message += " (a file of rules is invalid, and the operator's log says why)"
         raise Refusal(Reason.NO_RULE, message)
 
 
-def load(read: ReadFile, trusted_by_pods: Sequence[x509.Certificate] = ()) -> Configuration:
+def _first_allowing(rules: Sequence[Rule], method: str, path: RequestPath) -> Rule | None:
+    listing = next((rule for rule in rules if rule.lists(method, path)), None)
+    # GET allows HEAD too. But a rule that names a key for HEAD itself keeps those calls, because files of
+    # 0.11.0 may rely on that.
+    if method != "HEAD" or (listing is not None and listing.credential is not None):
+        return listing
+    return next((rule for rule in rules if rule is listing or rule.lists("GET", path)), None)
+
+
+def load(
+    read: ReadFile, trusted_by_pods: Sequence[x509.Certificate] = (), names: Iterable[str] = ()
+) -> Configuration:
     """Load the rules and the files that they name. What is invalid is recorded in the result, not raised.
 
-    If the CAs that Pods trust are given, each host's certificate must be from one of them.
+    If the CAs that Pods trust are given, each host's certificate must be from one of them. `names` lists the
+    Secret's files, among which the further files of rules are found.
     """
-    content = read(FILE_NAME)
-    if content is None:
-        return Configuration(file_problem=f"{FILE_NAME} is missing or unreadable")
-    try:
-        file = rules_file.parse_file(content)
-    except InvalidEntry as error:
-        return Configuration(file_problem=f"{FILE_NAME}: {error}")
+    if read(FILE_NAME) is None:
+        return Configuration(file_problem=f"{FILE_NAME} is missing or unreadable (it may be empty)")
 
     loaded = Configuration()
-    try:
-        loaded.limits = rules_file.parse_entry(Limits, file.limits)
-    except InvalidEntry as error:
-        loaded.problems.append(f"[limits] is invalid, so the defaults apply: {error}")
+    files: dict[str, RulesFile] = {}
+    for name in (FILE_NAME, *rules_file.further_files(names)):
+        try:
+            files[name] = rules_file.parse_file(read(name))
+        except InvalidEntry as error:
+            loaded.problems.append(f"{name}: {error}")
+            loaded.has_invalid_file = True
+    if not files:
+        return Configuration(file_problem="; ".join(loaded.problems))
 
-    upstreams = _load_upstreams(file.host, read, loaded.problems)
-    loaded.hosts_with_table = set(upstreams)
-    for number, given in enumerate(file.rule, 1):
-        _add_rule(loaded, number, given, upstreams, read)
+    # If only rules.toml is invalid, it counts as empty.
+    main_tables = _add_main_file(loaded, files.pop(FILE_NAME, RulesFile()), read)
+    for name, file in files.items():
+        _add_further_file(loaded, name, file, main_tables, read)
 
     for host in sorted({host for _, _, host in loaded.rules}):
         name = host_certificates.file_name(host)
@@ -122,63 +151,83 @@ def load(read: ReadFile, trusted_by_pods: Sequence[x509.Certificate] = ()) -> Co
     return loaded
 
 
-def _load_upstreams(
-    tables: dict[str, Any], read: ReadFile, problems: list[str]
-) -> dict[str, Upstream | None]:
-    """Return the upstream server of each host that has a table, or None if that table is invalid."""
-    upstreams: dict[str, Upstream | None] = {}
-    for name, given in tables.items():
-        host = name
-        try:
-            host = rules_file.parse_host(name)
-            if host in upstreams:
-                raise InvalidEntry("another table has the same host")
-            if isinstance(given, dict) and any(isinstance(each, dict) for each in given.values()):
-                raise InvalidEntry('put the whole name into quotes, as in [host."api.example.com"]')
-            upstreams[host] = _load_upstream(host, rules_file.parse_entry(HostEntry, given), read)
-        except ValueError as error:
-            upstreams[host] = None
-            problems.append(f'[host."{name:.253}"] is invalid: {error}')
-    return upstreams
-
-
-def _load_upstream(host: str, entry: HostEntry, read: ReadFile) -> Upstream:
-    address, _, port = (entry.connect_to or f"{host}:443").rpartition(":")
-    if entry.ca_file is None:
-        return Upstream(host, address, int(port))
-
-    content = read(entry.ca_file)
-    if content is None:
-        raise InvalidEntry(f"ca_file: the Secret has no readable file {entry.ca_file}")
+def _add_main_file(loaded: Configuration, file: RulesFile, read: ReadFile) -> HostTables:
     try:
-        return Upstream(host, address, int(port), parse_cas(content))
-    except ValueError:
-        raise InvalidEntry(f"ca_file: {entry.ca_file} has no certificate in PEM") from None
+        loaded.limits = rules_file.parse_entry(Limits, file.limits)
+    except InvalidEntry as error:
+        loaded.problems.append(f"[limits] is invalid, so the defaults apply: {error}")
+
+    tables = HostTables(file.host, _hosts_of_rules(file), read)
+    _add_entries(loaded, "", file, tables, tables, read)
+    return tables
 
 
-def _add_rule(
-    loaded: Configuration, number: int, given: object, upstreams: dict[str, Upstream | None], read: ReadFile
+def _add_further_file(
+    loaded: Configuration, name: str, file: RulesFile, main_tables: HostTables, read: ReadFile
 ) -> None:
-    # Even an invalid rule usually says whom it is for, which helps the operator to find it.
-    fields = given if isinstance(given, dict) else {}
-    namespace, account, host = (str(fields.get(key, "?")) for key in ("namespace", "service_account", "host"))
-    name = f"rule {number} ({namespace:.63}/{account:.63} to {host:.100})"
+    if "limits" in file.model_fields_set:
+        loaded.problems.append(f"{name}: [limits] has no effect here (move it to {FILE_NAME})")
 
-    try:
-        entry = rules_file.parse_entry(RuleEntry, given)
-        upstream = upstreams.get(entry.host, Upstream(entry.host, entry.host, 443))
-        if upstream is None:
-            raise InvalidEntry("the table of its host is invalid")
+    tables = HostTables(file.host, _hosts_of_rules(file), read)
+    tables.reject_unused_gateways()  # not in rules.toml, where 0.11.0 has accepted such a table
+    _add_entries(loaded, f"{name}: ", file, tables, main_tables, read)
+
+
+def _hosts_of_rules(file: RulesFile) -> set[str]:
+    hosts = set()
+    for given in file.rule:
+        if isinstance(given, dict):
+            with suppress(ValueError):  # it is reported with its rule
+                hosts.add(rules_file.parse_host(str(given.get("host", ""))))
+    return hosts
+
+
+def _add_entries(
+    loaded: Configuration,
+    prefix: str,
+    file: RulesFile,
+    tables: HostTables,
+    main_tables: HostTables,
+    read: ReadFile,
+) -> None:
+    """`prefix` names the file in messages."""
+    loaded.problems += [prefix + problem for problem in tables.problems]
+    loaded.warnings += [
+        f'{prefix}no rule has the host of [host."{host}"] in the same file, so this table has no effect'
+        " (if its name is misspelt, calls go directly to their host)"
+        for host in tables.unused
+    ]
+
+    for number, given in enumerate(file.rule, 1):
+        # Even an invalid rule usually says whom it is for, which helps the operator to find it.
+        fields = given if isinstance(given, dict) else {}
+        namespace, account, host = (
+            str(fields.get(key, "?")) for key in ("namespace", "service_account", "host")
+        )
+        name = f"{prefix}rule {number} ({namespace:.63}/{account:.63} to {host:.100})"
+
+        try:
+            entry = rules_file.parse_entry(RuleEntry, given)
+            # A file does not inherit the tables of rules.toml, because they would be unknown while rules.toml
+            # is invalid. But the operator may expect that, so the rule must not connect directly either.
+            if main_tables.has_table(entry.host) and not tables.has_table(entry.host):
+                raise InvalidEntry(f"{FILE_NAME} has a table for its host (copy the table into this file)")
+            rule = _make_rule(name, entry, tables.find_upstream(entry.host), read)
+        except InvalidEntry as error:
+            loaded.problems.append(f"{name} grants nothing: {error}")
+            loaded.with_invalid_rule.add((namespace, account, host))
+        else:
+            loaded.rules.setdefault((entry.namespace, entry.service_account, entry.host), []).append(rule)
+
+
+def _make_rule(name: str, entry: RuleEntry, upstream: Upstream, read: ReadFile) -> Rule:
+    credential = None
+    if entry.key_file is not None:
         key = read(entry.key_file)
         if key is None:
             # The message omits the value, because the operator may have written the key itself there.
             raise InvalidEntry("key_file: the Secret has no readable file of this name")
         credential = make_credential(entry, key)
-    except InvalidEntry as error:
-        loaded.problems.append(f"{name} grants nothing: {error}")
-        loaded.with_invalid_rule.add((namespace, account, host))
-        return
 
     permissions = tuple(map(rules_file.parse_permission, entry.allow))
-    rule = Rule(name, entry.vpc_storage_key, permissions, credential, upstream)
-    loaded.rules.setdefault((entry.namespace, entry.service_account, entry.host), []).append(rule)
+    return Rule(name, entry.vpc_storage_key, permissions, credential, entry.keep_authorization, upstream)

@@ -25,9 +25,14 @@ class Credential:
     """The forms in which the upstream server gets the key. They are masked in its answers."""
 
 
+def strip_key(key_content: bytes) -> bytes:
+    return key_content.removeprefix(codecs.BOM_UTF8).strip()
+
+
 def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
     """Return the credential for the content of the rule's `key_file`. Raises InvalidEntry."""
-    key = key_content.removeprefix(codecs.BOM_UTF8).strip()
+    assert rule.key_file is not None, "a rule with no_key has no credential"
+    key = strip_key(key_content)
     if not _SHORTEST_KEY <= len(key) <= _LONGEST_KEY:
         raise InvalidEntry(f"key_file: the key must have {_SHORTEST_KEY} to {_LONGEST_KEY} characters")
     if not re.fullmatch(rb"[!-~]+", key):

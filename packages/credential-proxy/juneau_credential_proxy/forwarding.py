@@ -9,7 +9,7 @@ from typing import Final
 
 import h11
 
-from juneau_credential_proxy.headers import Headers, MessageHeaders
+from juneau_credential_proxy.headers import Headers, MessageHeaders, date_header
 from juneau_credential_proxy.http_connection import ConnectionFailed, HttpConnection
 from juneau_credential_proxy.masking import Mask, StreamMasker, mask
 from juneau_credential_proxy.refusal import Reason, Refusal
@@ -19,6 +19,12 @@ from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
 
 _UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
 _METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
+_PLAIN_ENCODINGS: Final = frozenset(b"identity none binary 7bit 8bit utf-8 utf8 aws-chunked".split())
+"""Values of Content-Encoding that servers send with a plain body. Any other value may hide a key.
+
+Only `identity` is standard. `none` keeps middleware from compressing a stream, and object stores repeat the
+label that an upload had.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +37,10 @@ class Route:
     `Cookie` only if it is listed here.
     """
     masks: tuple[Mask, ...]
-    """Each form in which the server gets a key, with what the client sees of it in the answer."""
+    """Each form in which the server gets a key, with what the client sees of it in the answer.
+
+    Without any, the answer may be compressed.
+    """
 
 
 class Exchange:
@@ -52,6 +61,7 @@ class Exchange:
         self._masks = route.masks
         self._must_close = must_close
         self._client_failure: ConnectionFailed | None = None
+        self._has_ambiguous_framing = False
 
     async def run(self) -> None:
         """Raises ConnectionFailed, or Refusal if the server's answer must not reach the client."""
@@ -74,11 +84,13 @@ class Exchange:
 
     @property
     def may_reuse_server(self) -> bool:
-        """Whether the server has surely read the request's body as a body.
+        """Whether the server surely agrees with the proxy on where the next call begins.
 
         A server that ignores a body may take it for the beginning of the next request. A client could use
         that to make the server store the next request's header, with the key, as a forged request's body.
         """
+        if self._has_ambiguous_framing:
+            return False  # the server may disagree on where its answer has ended (RFC 9112 section 6.3)
         if not self._request.has_body:
             return True
         return self._request.method in _METHODS_WITH_BODY and 200 <= (self._client.sent_status or 0) < 300
@@ -88,11 +100,20 @@ class Exchange:
     def _upstream_request(self) -> h11.Request:
         request = self._request
         route = self._route
+        replacing = list(route.headers)
+        if request.max_forwards is not None:
+            replacing.append((b"Max-Forwards", b"%d" % request.max_forwards))
+
+        accepted = b"identity"  # a key could not be found in a compressed answer
+        if not route.masks:
+            accepted = request.headers.get(b"accept-encoding") or accepted
+
         headers = [
             (b"Host", route.upstream.host.encode()),
-            *request.headers.passed_on(also_without=(name for name, _ in route.headers)),
-            *route.headers,
-            (b"Accept-Encoding", b"identity"),  # the key could not be found in a compressed answer
+            *request.headers.passed_on(also_without=(name for name, _ in replacing)),
+            *replacing,
+            (b"Accept-Encoding", accepted),
+            (b"Via", request.head.http_version + b" juneau"),  # RFC 9110 section 7.6.3
             *request.framing,
         ]
         if request.method == WEBSOCKET:
@@ -141,12 +162,19 @@ class Exchange:
         given = MessageHeaders(head.headers.raw_items())
         length = given.get(b"content-length")
         is_chunked = bool(given.get(b"transfer-encoding"))
-        has_no_body = self._request.method == "HEAD" or head.status_code in (204, 304)
-        if given.get(b"content-encoding") not in (b"", b"identity") and not has_no_body:
+        self._has_ambiguous_framing = is_chunked and bool(length)
+        if is_chunked or head.status_code == 204:  # RFC 9112 section 6.3, and RFC 9110 section 8.6
+            length = b""
+
+        has_no_body = self._request.method == "HEAD" or head.status_code in (204, 304) or length == b"0"
+        is_plain = _PLAIN_ENCODINGS.issuperset(given.get_list(b"content-encoding"))
+        if self._masks and not is_plain and not has_no_body:
             raise Refusal(Reason.UPSTREAM, "the server's answer is compressed, so it could hide the key")
 
         headers = self._masked(given)
-        if length and not is_chunked:
+        if not given.get(b"date"):
+            headers.append(date_header())  # RFC 9110 section 6.6.1
+        if length:
             headers.append((b"Content-Length", length))
         # After an early answer, the rest of the request's body is in the way of a next call.
         if self._must_close() or self._client.parser.their_state is h11.SEND_BODY:

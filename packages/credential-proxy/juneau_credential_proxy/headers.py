@@ -25,6 +25,9 @@ _DROPPED: Final = re.compile(
 )
 
 
+METHOD_OVERRIDES: Final = (b"x-http-method-override", b"x-http-method", b"x-method-override")
+
+
 def normalized(name: bytes) -> bytes:
     """Return a header's name as CGI and WSGI servers compare it, to which X_Method is X-Method."""
     return name.lower().replace(b"_", b"-")
@@ -53,9 +56,13 @@ class MessageHeaders:
         """Return all values of a header in lower case and joined by commas, or b"" if there is none."""
         return self._values.get(lower_name, b"").lower()
 
+    def get_list(self, lower_name: bytes) -> list[bytes]:
+        """Return the elements of a header that is a list, in lower case and without the empty elements."""
+        return [element for part in self.get(lower_name).split(b",") if (element := part.strip())]
+
     def passed_on(self, *, also_without: Iterable[bytes] = ()) -> Headers:
         """Return the headers that the other side gets."""
-        listed = {name.strip() for name in normalized(self.get(b"connection")).split(b",")}
+        listed = set(map(normalized, self.get_list(b"connection")))
         listed.update(map(normalized, also_without))
 
         passed = []

@@ -100,6 +100,18 @@ class HttpConnection:
         self._has_read_eof = not data
         self.parser.receive_data(data)
 
+    def skip_empty_line(self) -> bool:
+        """If an empty line comes before the next request, discard it and return True. h11 would reject it."""
+        data = self.parser.trailing_data[0]
+        if not data.startswith((b"\n", b"\r\n")):
+            return False
+        # h11 cannot discard bytes, and between two calls a server's parser has no other state that matters.
+        self.parser = h11.Connection(h11.SERVER, max_incomplete_event_size=LARGEST_HEAD)
+        rest = data.partition(b"\n")[2]
+        if rest:  # no bytes would mean the end of the stream
+            self.parser.receive_data(rest)
+        return True
+
     def is_head_too_large(self) -> bool:
         """Whether the unparsed bytes begin with a head above the limit.
 

@@ -2,7 +2,8 @@
 
 Servers differ in whether they decode `%2F`, resolve `..`, merge slashes or cut a segment at `;`. The proxy
 forwards the very path that it has judged. So it refuses a path that a server may restructure, and a pattern
-must match both the encoded and the decoded path.
+must match both the encoded and the decoded path. Only the pattern `/**` needs less care, because it allows a
+path wherever the server takes its segments to end.
 """
 
 from __future__ import annotations
@@ -14,16 +15,21 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-LONGEST_PATH: Final = 4096
+LONGEST_PATH: Final = 8000
+"""RFC 9110 section 4.1 recommends to support this length."""
 _ESCAPE: Final = re.compile("%[0-9a-fA-F]{2}")
 _AMBIGUITIES: Final = {
     re.compile(r"/[. ]++(/|\Z)"): "a segment such as . or ..",  # Windows ignores spaces after them
     re.compile("//"): "an empty segment",
-    re.compile("%"): "a % that is no escape, or is encoded twice",
-    re.compile(r"[\\;?#]"): "a backslash, a semicolon, ? or #",
+    re.compile(r"\\"): "a backslash",
     re.compile(r"[\x00-\x1f\x7f]"): "a control character",
 }
 """What some server takes for structure once it has decoded the path, each with its description."""
+_AMBIGUITIES_FOR_PATTERNS: Final = {
+    re.compile("%"): "a % that is no escape, or is encoded twice",
+    re.compile("[;?#]"): "a semicolon, ? or #",
+}
+"""Names of branches and files may have these, but some servers then see other segments than a pattern."""
 
 
 class AmbiguousPath(ValueError):
@@ -35,6 +41,8 @@ class RequestPath:
     encoded: str
     """The path as it was sent, but with the hex digits of its escapes in upper case."""
     decoded: str
+    ambiguity: str = ""
+    """Why no pattern but `/**` can judge the path, or "" if all can."""
 
 
 def parse_path(text: str) -> RequestPath:
@@ -57,7 +65,12 @@ def parse_path(text: str) -> RequestPath:
     for pattern, description in _AMBIGUITIES.items():
         if pattern.search(normalized):
             raise AmbiguousPath(f"it has {description}")
-    return RequestPath(_ESCAPE.sub(lambda escape: escape[0].upper(), text), decoded)
+
+    encoded = _ESCAPE.sub(lambda escape: escape[0].upper(), text)
+    for pattern, description in _AMBIGUITIES_FOR_PATTERNS.items():
+        if pattern.search(normalized):
+            return RequestPath(encoded, decoded, f"it has {description}")
+    return RequestPath(encoded, decoded)
 
 
 class PathPattern:
@@ -68,17 +81,24 @@ class PathPattern:
         if "?" in text:
             raise ValueError("a pattern cannot have a query, because rules do not look at queries")
         try:
-            encoded = parse_path(text).encoded
+            path = parse_path(text)
         except AmbiguousPath as error:
             raise ValueError(f"no request can have this path, because {error}") from None
+        if path.ambiguity:
+            raise ValueError(f"no pattern but /** can match this path, because {path.ambiguity}")
+        encoded = path.encoded
         if any("**" in segment and segment != "**" for segment in encoded.split("/")):
             raise ValueError("** must be a whole segment, as in /repos/**")
 
+        self.text = text
+        self.matches_all = text == "/**"
         self._encoded = _compile(encoded, re.escape)
         # Only the text between wildcards is decoded, so that %2A stays an ordinary star.
         self._decoded = _compile(encoded.replace("%2F", "/"), lambda literal: re.escape(unquote(literal)))
 
     def matches(self, path: RequestPath) -> bool:
+        if path.ambiguity:
+            return self.matches_all
         return bool(self._encoded.fullmatch(path.encoded) and self._decoded.fullmatch(path.decoded))
 
 

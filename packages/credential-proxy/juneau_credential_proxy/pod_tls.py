@@ -10,13 +10,21 @@ from juneau_credential_proxy import host_certificates, rules_file
 
 
 class HostContext(ssl.SSLContext):
-    """A server's context that knows whose certificate it has."""
+    """A server's context that knows from which file it has its certificate."""
 
-    host = ""
     file_content = b""
 
 
-def new_context() -> HostContext:
+def new_first_context() -> ssl.SSLContext:
+    """Return the context with which one connection begins, until the Pod has named its host.
+
+    OpenSSL keeps the sessions of TLS 1.2 in the first context, and Python cannot turn that cache off. So if
+    each connection has its own first context, no session can be resumed.
+    """
+    return _new_context()
+
+
+def _new_context() -> HostContext:
     context = HostContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["http/1.1"])
@@ -44,8 +52,7 @@ class HostContexts:
         try:
             content = self._read_secret(name)
             if host not in self._loaded or self._loaded[host].file_content != content:
-                context = new_context()
-                context.host = host
+                context = _new_context()
                 context.file_content = content
                 context.load_cert_chain(self._secret_path(name), password="")  # OpenSSL would prompt for one
                 self._loaded[host] = context

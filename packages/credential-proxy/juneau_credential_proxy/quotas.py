@@ -14,6 +14,12 @@ from juneau_credential_proxy.rules_file import Limits
 
 _HANDSHAKES_PER_CALL: Final = 2
 """Handshakes have a higher rate than calls, so that a client above the rate still gets to read its 429."""
+_LONGEST_WAIT_S: Final = 30
+_MOST_WAITING_CALLS: Final = 512
+_REFUSAL_DELAY_S: Final = 1.0
+"""A call that may not wait is refused late, so that a client which retries in a loop costs little."""
+_POLL_S: Final = 0.05
+"""The longest time between two attempts of the first waiting call."""
 
 
 class TokenBucket:
@@ -23,29 +29,71 @@ class TokenBucket:
         self._used = 0.0
         self._updated_at = time.monotonic()
 
-    def take(self, per_second: float, size: float, cost: float = 1) -> bool:
-        """Take `cost` tokens and return True, or return False if the bucket has fewer."""
+    def take(self, per_second: float, size: float) -> bool:
+        """Take a token and return True, or return False if the bucket has none."""
         now = time.monotonic()
         self._used = max(0.0, min(self._used, size) - (now - self._updated_at) * per_second)
         self._updated_at = now
-        if self._used + cost > size:
+        if self._used + 1 > size:
             return False
-        self._used += cost
+        self._used += 1
         return True
 
 
 class VpcQuota:
-    def __init__(self, limits: Callable[[], Limits]) -> None:
+    def __init__(self, limits: Callable[[], Limits], log_has_room: Callable[[], bool] = lambda: True) -> None:
         self._limits = limits
+        self._log_has_room = log_has_room
+        self._is_limited_by_log = False
+        """Whether the latest call that found no room was held back by the log, and not by the rate."""
+        self._waiting_calls = 0
+        self._first_in_line = asyncio.Lock()  # it is granted in the order of arrival
         self._calls = TokenBucket()
         self._handshakes = TokenBucket()
         self._open_by_pod: Counter[str] = Counter()
         self._turn = asyncio.Lock()
 
     def take_call(self) -> bool:
-        """Count a call, whether or not a rule allows it. Return False if it is above the VPC's rate."""
+        """Count a call, whether or not a rule allows it. Return False if it would have to wait."""
+        return not self._waiting_calls and self._take_call_if_room()
+
+    def _take_call_if_room(self) -> bool:
+        if not self._log_has_room():
+            self._is_limited_by_log = True
+            return False
         limits = self._limits()
-        return self._calls.take(limits.calls_per_second, limits.burst)
+        if not self._calls.take(limits.calls_per_second, limits.burst):
+            self._is_limited_by_log = False
+            return False
+        return True
+
+    async def admit_call(self) -> None:
+        """Count a call, after it has waited for its turn. Raises Refusal if it cannot wait.
+
+        Clients such as go do not repeat a call that got 429, so a refusal would fail their whole job.
+        """
+        if self.take_call():
+            return
+        if self._waiting_calls >= _MOST_WAITING_CALLS:
+            await asyncio.sleep(_REFUSAL_DELAY_S)
+            raise self._rate_refusal(f"{_MOST_WAITING_CALLS} calls of this VPC wait already")
+
+        self._waiting_calls += 1
+        try:
+            async with asyncio.timeout(_LONGEST_WAIT_S), self._first_in_line:
+                while not self._take_call_if_room():  # noqa: ASYNC110 (only time makes room)
+                    await asyncio.sleep(min(_POLL_S, 1 / self._limits().calls_per_second))
+        except TimeoutError:
+            raise self._rate_refusal(f"this call has waited {_LONGEST_WAIT_S} s for its turn") from None
+        finally:
+            self._waiting_calls -= 1
+
+    def _rate_refusal(self, problem: str) -> Refusal:
+        if self._is_limited_by_log:
+            cause = "the node's log cannot take this VPC's calls any faster"
+        else:
+            cause = f"this VPC may make {self._limits().calls_per_second} calls a second on this node"
+        return Refusal(Reason.RATE, f"{problem}, because {cause}")
 
     def take_handshake(self) -> bool:
         limits = self._limits()

@@ -11,6 +11,7 @@ class Reason(Enum):
     BAD_REQUEST = "refused.bad_request", 400
     UNKNOWN_CALLER = "refused.unknown_caller", 403
     NO_RULE = "refused.no_rule", 403
+    LONG_TARGET = "refused.long_target", 414
     WRONG_HOST = "refused.wrong_host", 421
     RATE = "refused.rate", 429
     OPEN_CALLS = "refused.open_calls", 429

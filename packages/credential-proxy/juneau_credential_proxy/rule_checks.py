@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final
 
-from juneau_credential_proxy.path_rules import AmbiguousPath, RequestPath, parse_path
+from juneau_credential_proxy.path_rules import LONGEST_PATH, AmbiguousPath, RequestPath, parse_path
 from juneau_credential_proxy.refusal import Reason, Refusal
 from juneau_credential_proxy.request_checks import CheckedRequest, path_text
 from juneau_credential_proxy.rules_file import METHODS
@@ -29,6 +29,8 @@ def prepare_for_rules(request: CheckedRequest) -> RuledRequest:
     text = _SINGLE_DOT.sub("", path_text(request.target))
     _, question_mark, query = request.target.partition(b"?")
     target = text.encode("latin-1") + question_mark + query
+    if len(text) > LONGEST_PATH:
+        raise Refusal(Reason.LONG_TARGET, f"the path has more than {LONGEST_PATH} characters")
     try:
         path = parse_path(text)
     except AmbiguousPath as error:

@@ -1,17 +1,21 @@
-"""The format of `rules.toml`. It is a promise: a file that one release accepts works in all later ones."""
+"""The format of files of rules. It is a promise: a file that one release accepts works in all later ones."""
 
 from __future__ import annotations
 
 import re
 import tomllib
+from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Annotated, Any, Final, NamedTuple, Self, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from juneau_credential_proxy import headers
 from juneau_credential_proxy.path_rules import PathPattern
 from juneau_credential_proxy.request_checks import WEBSOCKET
+
+ReadFile: TypeAlias = Callable[[str], bytes | None]
+"""Returns the content of a file of the Secret, or None if that file is missing or unreadable."""
 
 FILE_NAME: Final = "rules.toml"
 KEY: Final = "{key}"
@@ -37,6 +41,11 @@ def parse_permission(text: str) -> Permission:
     if method not in METHODS:
         raise ValueError(f'allowed a method and a path, as in "GET /v1/**"; methods: {", ".join(METHODS)}')
     return Permission(method, PathPattern(pattern))
+
+
+def further_files(names: Iterable[str]) -> list[str]:
+    """Return the names of the form NAME.rules.toml, in the order in which their rules are tried."""
+    return sorted(name for name in names if name.endswith(f".{FILE_NAME}"))
 
 
 def is_host(text: str) -> bool:
@@ -101,10 +110,24 @@ class RuleEntry(_Entry):
     vpc_storage_key: _StorageKey | None = None
     host: Annotated[str, AfterValidator(parse_host)]
     allow: Annotated[list[Annotated[str, AfterValidator(_checked_permission)]], Field(min_length=1)]
-    key_file: _FileName
+    key_file: _FileName | None = None
     header: Annotated[_HeaderName, AfterValidator(_checked_header)] = "Authorization"
     value: _Template | None = None
     basic_auth: _Template | None = None
+    no_key: bool = False
+    keep_authorization: bool = False
+
+    @model_validator(mode="after")
+    def _check_choice_of_key(self) -> Self:
+        if self.no_key:
+            for name in ("key_file", "header", "value", "basic_auth"):
+                if name in self.model_fields_set:
+                    raise ValueError(f"allowed either no_key or {name}, not both")
+        elif self.key_file is None:
+            raise ValueError("key_file: missing (to pass calls without a key, write no_key = true)")
+        elif self.keep_authorization:
+            raise ValueError("keep_authorization: allowed only with no_key = true")
+        return self
 
     @model_validator(mode="after")
     def _check_templates(self) -> Self:
@@ -127,8 +150,8 @@ class HostEntry(_Entry):
 class Limits(_Entry):
     """`[limits]`. Each limit applies to each VPC on each node."""
 
-    calls_per_second: Annotated[int, Field(ge=1)] = 20
-    burst: Annotated[int, Field(ge=1)] = 200
+    calls_per_second: Annotated[int, Field(ge=1)] = 100
+    burst: Annotated[int, Field(ge=1)] = 1000
     open_calls: Annotated[int, Field(ge=1)] = 128
     open_calls_per_pod: Annotated[int, Field(ge=1)] = 64
 
@@ -144,8 +167,10 @@ class RulesFile(_Entry):
 _EntryT = TypeVar("_EntryT", bound=_Entry)
 
 
-def parse_file(content: bytes) -> RulesFile:
+def parse_file(content: bytes | None) -> RulesFile:
     """Raises InvalidEntry if the file as a whole is invalid."""
+    if content is None:
+        raise InvalidEntry("it is unreadable")
     try:
         return parse_entry(RulesFile, tomllib.loads(content.decode("utf-8-sig")))
     except UnicodeDecodeError:

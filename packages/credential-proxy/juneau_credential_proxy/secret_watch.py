@@ -6,13 +6,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Final, TypeAlias
 
 from cryptography import x509
 from prometheus_client import Gauge
 
 from juneau.services import get_readiness
-from juneau_credential_proxy import configuration, host_certificates
+from juneau_credential_proxy import configuration, host_certificates, rules_file
 from juneau_credential_proxy.configuration import Configuration
 
 log = logging.getLogger("credential_proxy")
@@ -32,9 +33,13 @@ _EXPIRY: Final = Gauge(
 
 class SecretWatch:
     def __init__(
-        self, read_secret: Callable[[str], bytes], trusted_by_pods: Sequence[x509.Certificate]
+        self,
+        read_secret: Callable[[str], bytes],
+        secret_path: Callable[[str], Path],
+        trusted_by_pods: Sequence[x509.Certificate],
     ) -> None:
         self._read_secret = read_secret
+        self._secret_path = secret_path
         self._trusted_by_pods = trusted_by_pods
         self._readiness = get_readiness()
         self._files: _Files = {}
@@ -63,7 +68,17 @@ class SecretWatch:
         except (KeyError, OSError):
             return None
 
+    def _list_further_files(self) -> list[str]:
+        # A service can find the Secret's directory only through a file that exists, so rules.toml must.
+        try:
+            directory = self._secret_path(rules_file.FILE_NAME).parent
+            return rules_file.further_files(path.name for path in directory.iterdir())
+        except (KeyError, OSError):
+            return []
+
     def _has_changed(self, files: _Files) -> bool:
+        if not files.keys() >= set(self._list_further_files()):
+            return True
         return any(self._read(name) != content for name, content in files.items())
 
     def _load_if_changed(self) -> tuple[Configuration, _Files] | None:
@@ -76,8 +91,12 @@ class SecretWatch:
                 files[name] = self._read(name)
             return files[name]
 
+        further_files = self._list_further_files()
+        for name in further_files:
+            read_once(name)  # even if loading fails early, because `_has_changed` would take it for new
+
         try:
-            loaded = configuration.load(read_once, self._trusted_by_pods)
+            loaded = configuration.load(read_once, self._trusted_by_pods, further_files)
         except Exception:
             # Keeping the old rules would keep a grant that the operator may just have removed.
             log.exception("load the Secret")
@@ -114,5 +133,7 @@ def _log_loaded(loaded: Configuration) -> None:
         return
     for problem in loaded.problems[:_MOST_LOGGED_PROBLEMS]:
         log.error("%s", problem)
+    for warning in loaded.warnings[:_MOST_LOGGED_PROBLEMS]:
+        log.warning("%s", warning)
     rules = sum(map(len, loaded.rules.values()))
     log.info("loaded the Secret: %d valid rules, %d problems", rules, len(loaded.problems))

@@ -6,13 +6,15 @@ import asyncio
 import socket
 import ssl
 from collections.abc import AsyncIterator
+from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.services import PodIdentity, ServiceSettings, TcpLimits, VpcService, get_draining, pod_of, shared
+from juneau.services import ServiceSettings, TcpLimits, VpcService, get_draining, shared
 from juneau_credential_proxy import pod_tls, pod_trust, upstream
-from juneau_credential_proxy.call_log import CallLog, CallRecord
-from juneau_credential_proxy.calls import VpcState
+from juneau_credential_proxy.call_log import Caller, CallLog
 from juneau_credential_proxy.http_connection import BUFFER_BYTES
+from juneau_credential_proxy.log_writer import LogWriter
+from juneau_credential_proxy.pod_connection import PodConnection, VpcState
 from juneau_credential_proxy.quotas import VpcQuota
 from juneau_credential_proxy.rules_file import Limits
 from juneau_credential_proxy.secret_watch import SecretWatch
@@ -40,7 +42,7 @@ class CredentialProxy(VpcService, connects_to_pods=False):
 
     @shared
     async def secret(self) -> AsyncIterator[SecretWatch]:
-        watch = SecretWatch(self.read_secret, _CAS)
+        watch = SecretWatch(self.read_secret, self.secret_path, _CAS)
         await watch.update()
         polling = asyncio.create_task(watch.run())
         try:
@@ -52,12 +54,21 @@ class CredentialProxy(VpcService, connects_to_pods=False):
     async def host_contexts(self) -> AsyncIterator[pod_tls.HostContexts]:
         yield pod_tls.HostContexts(self.read_secret, self.secret_path)
 
+    @shared
+    async def log_writer(self) -> AsyncIterator[LogWriter]:
+        writer = LogWriter(self._limits)
+        writing = asyncio.create_task(writer.run())
+        try:
+            yield writer
+        finally:
+            writing.cancel()
+            await writer.close()
+
     async def start(self) -> None:
-        log = CallLog(self.vpc.name, self._limits)
-        self._state = VpcState(self.vpc.storage_key, self.secret, VpcQuota(self._limits), log, get_draining())
+        log = CallLog(self.log_writer, self.vpc.name, self.view.node)
+        quota = VpcQuota(self._limits, log.has_room)
+        self._state = VpcState(self.vpc.storage_key, self.secret, quota, log, get_draining())
         self._sessions: set[Session] = set()
-        self._first_context = pod_tls.new_context()
-        self._first_context.sni_callback = self._choose_certificate
 
     async def serve(self, vpc: object) -> None:
         while True:
@@ -67,33 +78,27 @@ class CredentialProxy(VpcService, connects_to_pods=False):
                 session.check()
 
     async def stop(self) -> None:
-        self._state.log.close()
+        self._state.log.add_summary()
 
     async def handle_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         counters = self.events_of(writer.get_extra_info("tenant"))
-        pod = pod_of(writer)
+        origin = PodConnection(self._state, writer, counters, self._find_owner(writer))
         if not await self._wait_for_handshake_rate(writer):
             counters["refused.rate"] += 1
-            self._state.log.count_above_rate(pod)
+            self._state.log.count_above_rate(origin.find_caller())
             writer.transport.abort()
             return
 
         # The Pod is on this node, so a small window is enough for full speed.
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
-        try:
-            if not await _wait_for_client_hello(reader):
-                return
-            # A handshake takes about a millisecond, so hundreds in a row would delay the other VPCs.
-            await self._state.quota.wait_for_turn()
-            await writer.start_tls(self._first_context, ssl_handshake_timeout=_HANDSHAKE_S)
-        except OSError as error:
-            # `_choose_certificate` has logged its own refusal, and a probe that sends nothing needs no line.
-            if isinstance(error, ssl.SSLError) and error.reason != "CALLBACK_FAILED":
-                self._report_failed_handshake(pod, None, upstream.describe(error))
-            return
+        # A probe that sends nothing needs no line in the log.
+        if await _wait_for_client_hello(reader) and await self._shake_hands(origin):
+            await Session(origin, reader).run(self._sessions)
 
-        host = writer.get_extra_info("ssl_object").context.host
-        await Session(self._state, host, reader, writer, counters).run(self._sessions)
+    def _find_owner(self, writer: asyncio.StreamWriter) -> Caller:
+        address = IPv4Address(writer.get_extra_info("peername")[0])
+        pod = self.view.pods_by_vpc_ip.get((self.vpc.name, address))
+        return Caller() if pod is None else Caller(pod.namespace, pod.name)
 
     def _limits(self) -> Limits:
         return self.secret.current.limits
@@ -108,35 +113,55 @@ class CredentialProxy(VpcService, connects_to_pods=False):
             await asyncio.sleep(_TICK_S)
         return False
 
-    def _choose_certificate(
-        self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext
-    ) -> int | None:
-        host = (name or "").lower().removesuffix(".")
-        context = self.host_contexts.get(host)
-        if context is None:
-            cause = (
-                "the Secret has no certificate for this host" if host else "the Pod has named no host in TLS"
-            )
-            self._report_failed_handshake(None, host[:253] or None, cause)
-            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
-        connection.context = context
-        return None
+    async def _shake_hands(self, origin: PodConnection) -> bool:
+        """Begin TLS with the certificate for which the Pod asks. If that fails, log why and return False."""
+        refusal = ""
 
-    def _report_failed_handshake(self, pod: PodIdentity | None, host: str | None, cause: str) -> None:
-        self.events_of(self.vpc)["refused.handshake"] += 1
-        if self._state.log.is_full or not self._state.quota.take_call():
-            self._state.log.count_above_rate(pod)
-        else:
-            self._state.log.add(CallRecord(pod, host, error=cause))
+        def choose_certificate(
+            connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext
+        ) -> int | None:
+            nonlocal refusal
+            origin.host = (name or "").lower().removesuffix(".")
+            context = self.host_contexts.get(origin.host)
+            if context is not None:
+                connection.context = context
+                return None
+            if origin.host:
+                refusal = "the Secret has no certificate for this host"
+            else:
+                refusal = "the Pod has named no host in TLS"
+            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+
+        # A handshake takes about a millisecond, so hundreds in a row would delay the other VPCs.
+        await self._state.quota.wait_for_turn()
+        first_context = pod_tls.new_first_context()
+        first_context.sni_callback = choose_certificate
+        try:
+            await origin.writer.start_tls(first_context, ssl_handshake_timeout=_HANDSHAKE_S)
+        except ssl.SSLError as error:
+            origin.log_without_call("refused.handshake", refusal or upstream.describe(error))
+            return False
+        except OSError:
+            cause = "the Pod has not finished its TLS handshake (it may not trust the CA)"
+            origin.log_without_call("refused.handshake", refusal or cause)
+            return False
+        finally:
+            # The connection keeps its first context, so the callback would close a reference cycle.
+            first_context.sni_callback = None
+        return True
 
 
 async def _wait_for_client_hello(reader: asyncio.StreamReader) -> bool:
-    """Wait for the Pod's first bytes, and leave them in the reader for TLS. Raises OSError.
+    """Wait for the Pod's first bytes, and leave them in the reader for TLS.
 
-    Return False if the Pod has closed the connection, or has sent more than any real ClientHello has.
+    Return False if none come, if the Pod has closed the connection, or if it has sent more than any real
+    ClientHello has.
     """
-    async with asyncio.timeout(_HANDSHAKE_S):
-        received = await reader.read(BUFFER_BYTES)
+    try:
+        async with asyncio.timeout(_HANDSHAKE_S):
+            received = await reader.read(BUFFER_BYTES)
+    except OSError:
+        return False
     if reader.at_eof() or len(received) == BUFFER_BYTES:
         return False
     reader.feed_data(received)  # the reader is empty now, so the bytes keep their order

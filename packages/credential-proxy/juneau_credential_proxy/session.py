@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
 from typing import Final
 
 import h11
 
-from juneau.services import pod_of
-from juneau_credential_proxy.calls import POD_HAS_GONE, Call, VpcState
+from juneau_credential_proxy.calls import Call
 from juneau_credential_proxy.client_connection import ClientConnection
 from juneau_credential_proxy.http_connection import ConnectionFailed
+from juneau_credential_proxy.pod_connection import PodConnection
 from juneau_credential_proxy.refusal import Refusal
 
 _IDLE_S: Final = 75.0
@@ -21,21 +20,13 @@ _IDLE_IN_DRAIN_S: Final = 5.0
 
 
 class Session:
-    def __init__(
-        self,
-        vpc: VpcState,
-        host: str,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        counters: Counter[str],
-    ) -> None:
-        self._vpc = vpc
-        self._host = host
-        self._writer = writer
-        self._counters = counters
+    def __init__(self, origin: PodConnection, reader: asyncio.StreamReader) -> None:
+        self._origin = origin
+        self._vpc = vpc = origin.vpc
+        self._has_had_request = False
         # In a drain, the Pod's next call must reach the new worker.
         self._connection = ClientConnection(
-            reader, writer, wait_for_turn=vpc.quota.wait_for_turn, must_close=vpc.draining.is_set
+            reader, origin.writer, wait_for_turn=vpc.quota.wait_for_turn, must_close=vpc.draining.is_set
         )
         self._call: Call | None = None
         self._idle_since: float | None = None
@@ -57,7 +48,11 @@ class Session:
             if not self._deadline.expired():
                 raise
         except ConnectionFailed:
-            pass  # the Pod has gone
+            # Node.js, git and wget finish the handshake before they check the certificate, and then close
+            # without an alert. A client's spare connection looks the same.
+            if not self._has_had_request:
+                cause = "the Pod has closed the connection without a request (it may not trust the CA)"
+                self._origin.log_without_call("closed_without_request", cause)
         finally:
             sessions_of_vpc.discard(self)
             self._connection.close()
@@ -70,8 +65,9 @@ class Session:
         except Refusal as refusal:
             head = refusal  # an invalid request counts towards the rate too
         self._idle_since = None
+        self._has_had_request = True
 
-        self._call = Call(self._vpc, self._connection, pod_of(self._writer), self._host, self._counters)
+        self._call = Call(self._origin, self._connection)
         await self._call.answer(head)
         self._call = None
 
@@ -79,11 +75,8 @@ class Session:
         """End the session if it is idle for too long, or if its open call must end. Call this regularly."""
         if self._deadline.when() is not None:
             return  # it is ending already
-        if self._call is not None and self._call.is_open:
-            if self._writer.is_closing():
-                cause = POD_HAS_GONE
-            else:
-                cause = self._call.why_no_longer_allowed(pod_of(self._writer))
+        if self._call is not None:
+            cause = self._call.why_it_must_end()
             if cause:
                 self._call.record.error = cause
                 self._deadline.reschedule(0)

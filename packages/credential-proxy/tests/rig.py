@@ -141,7 +141,7 @@ class Client:
         return await self.read_answer("HEAD" if data.startswith(b"HEAD") else "GET")
 
     async def read_answer(self, method="GET"):
-        parser = h11.Connection(h11.CLIENT)
+        parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=2**16)
         parser.send(h11.Request(method=method, target="/", headers=[("Host", HOST)]))
         raw = b""
         body = b""

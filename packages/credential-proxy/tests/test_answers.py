@@ -63,7 +63,7 @@ def test_cookies_and_headers_of_one_hop_are_dropped(world):
         b'HTTP/1.1 200 OK\r\nSet-Cookie: session=1\r\nAlt-Svc: h3=":443"\r\nConnection: X-Hop\r\nX-Hop: 1\r\n'
         b"ETag: 1\r\nContent-Length: 0\r\n\r\n"
     )
-    assert world.call().headers == {"etag": "1", "content-length": "0"}
+    assert list(world.call().headers) == ["etag", "date", "content-length"]
 
 
 @pytest.mark.parametrize(

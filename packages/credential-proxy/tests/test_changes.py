@@ -58,10 +58,11 @@ def test_a_changed_key_applies_also_to_an_open_connection(world):
         {"rules.toml": rules_file(rule(allow=["GET /shop/other"]))},
         {"rules.toml": rules_file(rule(key_file="bank-key"))},
         {"rules.toml": rules_file(rule(vpc_storage_key="another"))},
+        {"rules.toml": rules_file(rule(key_file=None, no_key=True))},
         {"rules.toml": b"[[rule"},
         {"shop-key": b""},
     ],
-    ids=["removed", "narrowed", "other key file", "other Vpc", "invalid file", "withdrawn key"],
+    ids=["removed", "narrowed", "other key file", "other Vpc", "no key", "invalid file", "withdrawn key"],
 )
 def test_a_stream_ends_when_its_rule_no_longer_allows_it(world, changed):
     events, end = stream_during(world, lambda: world.net.secrets.update(changed))

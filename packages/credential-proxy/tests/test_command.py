@@ -116,8 +116,22 @@ def test_check():
         (rule(vpc_storage_key="shop"), "has a vpc_storage_key that is no UUID"),
         (rule(vpc_storage_key=f"{STORAGE_KEY}.0123abcd"), "has a vpc_storage_key that is no UUID"),
         (rule(vpc_storage_key=STORAGE_KEY) + '[host."apii.example.com"]', "no rule has the host of [host."),
+        (rule(vpc_storage_key=STORAGE_KEY, allow=["GET /repos/{owner}/**"]), "a pattern with {owner}"),
+        (
+            rule(vpc_storage_key=STORAGE_KEY, key_file=None, no_key=True, allow=["GET /**"])
+            + rule(vpc_storage_key=STORAGE_KEY),
+            "which passes its calls without a key",
+        ),
+        (rule(vpc_storage_key=STORAGE_KEY) + "[limits]\ncalls_per_second = 129", "may lose lines of the log"),
     ],
-    ids=["the Vpc's name", "the whole annotation", "a misspelt table"],
+    ids=[
+        "the Vpc's name",
+        "the whole annotation",
+        "a misspelt table",
+        "a placeholder",
+        "a hidden rule",
+        "rate",
+    ],
 )
 def test_check_warns_of_an_entry_that_has_no_effect(text, warning):
     run(f"{MAKE} {HOST}")
@@ -126,6 +140,40 @@ def test_check_warns_of_an_entry_that_has_no_effect(text, warning):
     output = run("check secret")
     assert warning in output
     assert "warnings: 1" in output
+
+
+@pytest.mark.parametrize(
+    ("content", "warning"),
+    [
+        (b"TOKEN=%s\n", "shop-key looks like NAME=value"),
+        (b"\xef\xbb\xbfapi_key=%s\r\n", "shop-key looks like NAME=value"),
+        (b'{"token":"%s"}\n', "shop-key looks like JSON"),
+        (b"%s==\n", "warnings: 0"),
+    ],
+)
+def test_check_warns_of_a_key_file_that_has_more_than_the_key(content, warning):
+    run(f"{MAKE} {HOST}")
+    Path("secret/shop-key").write_bytes(content % KEY)
+    Path("secret/rules.toml").write_text(rule(vpc_storage_key=STORAGE_KEY))
+    assert warning in run("check secret")
+
+
+def test_check_reads_further_files_and_warns_of_links_and_wrong_names():
+    run(f"{MAKE} {HOST}")
+    Path("key").write_bytes(KEY)
+    Path("secret/shop-key").symlink_to("../key")
+    Path("secret/rules.toml").touch()
+    for name in ("shop.rules.toml", "bank.toml"):
+        Path("secret", name).write_text(rule(vpc_storage_key=STORAGE_KEY))
+    assert run("check secret").splitlines() == [
+        "warning: shop-key is a symbolic link, which `kubectl create secret` skips (copy the file)",
+        "warning: no rule needs bank.toml, but every node would get it"
+        " (if it has rules, call it NAME.rules.toml)",
+        "valid rules: 1, errors: 0, warnings: 2",
+    ]
+
+    Path("secret/bank.rules.toml").write_text("[[rule")
+    assert "error: bank.rules.toml: it is not valid TOML" in run("check secret", 1)
 
 
 def test_check_reports_expiry_and_files_that_do_not_belong():

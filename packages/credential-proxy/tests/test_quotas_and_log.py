@@ -4,17 +4,43 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from juneau_credential_proxy import upstream
+from juneau_credential_proxy import quotas, upstream
+from juneau_credential_proxy.log_writer import LogWriter
 from juneau_credential_proxy.pod_tls import HostContexts
 from juneau_credential_proxy.quotas import VpcQuota
 from juneau_credential_proxy.rules_file import Limits
-from rig import HOST, OK, Client, call, client_context, request, rule
+from rig import HOST, OK, Client, call, client_context, request, rule, rules_file
 
 BANK_RULE = rule(namespace="bank", key_file="bank-key")
+
+
+class LogMeter(logging.Handler):
+    def __init__(self):
+        super().__init__()
+        self.bytes_by_second = Counter()
+        self.lines_by_vpc = Counter()
+
+    @property
+    def lines(self):
+        return self.lines_by_vpc.total()
+
+    def emit(self, record):
+        self.bytes_by_second[int(time.monotonic())] += (
+            len(record.getMessage()) + 100
+        )  # with a worker's prefix
+        self.lines_by_vpc[record.juneau_vpc] += 1
+
+
+@pytest.fixture
+def log_meter():
+    logger = logging.getLogger("credential_proxy.calls")
+    logger.addHandler(meter := LogMeter())
+    yield meter
+    logger.removeHandler(meter)
 
 
 async def slow(reader, writer):
@@ -34,6 +60,7 @@ def test_the_line_of_a_call(world):
     assert 30_000 <= line.pop("ms") < 31_000
     assert line.pop("time").endswith("Z")
     assert line == {
+        "node": world.net.node.name,
         "vpc": "shop",
         "namespace": "shop",
         "pod": "worker",
@@ -63,31 +90,112 @@ def test_open_calls_are_limited_for_each_pod_and_each_vpc(world):
     assert world.run(one_pod_after_the_other()) == expected  # each call has been given back
 
 
-def test_calls_above_the_rate_are_refused_and_summarised_and_another_vpc_is_served(world):
-    world.set_rules(rule(), BANK_RULE, "[limits]\ncalls_per_second = 1\nburst = 10\n")
-    assert world.run(statuses_at_once(20)) == {200: 10, 429: 10}
-    assert world.run(statuses_at_once(10), on=world.bank) == {200: 10}
+async def calls_in_parallel(connections, calls_each, path="/shop/x"):
+    """Return the answers, and the seconds that they took. The calls begin after all handshakes."""
+
+    async def calls(client):
+        return [await client.call(request(path)) for _ in range(calls_each)]
+
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(Client()) for _ in range(connections)]
+        began = time.monotonic()
+        answers = await asyncio.gather(*map(calls, clients))
+        return [each for of_client in answers for each in of_client], time.monotonic() - began
+
+
+def count_statuses(answers):
+    return Counter(answer.status for answer in answers)
+
+
+def test_calls_above_the_rate_wait_and_another_vpc_does_not(world):
+    async def both():
+        waiting = asyncio.create_task(calls_in_parallel(16, 10))
+        await asyncio.sleep(5)
+        return await asyncio.gather(waiting, world.bank.create_task(calls_in_parallel(1, 10)))
+
+    world.set_rules(rule(), BANK_RULE, "[limits]\ncalls_per_second = 10\nburst = 10\n")
+    (answers, seconds), (of_bank, seconds_of_bank) = world.run(both())
+    assert (count_statuses(answers), count_statuses(of_bank)) == ({200: 160}, {200: 10})
+    assert 14.5 <= seconds <= 16  # 150 calls above the burst
+    assert seconds_of_bank < 1
+
+
+def test_a_call_that_waits_too_long_is_refused_and_summarised(world):
+    world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 1\n")
+    answers, seconds = world.run(calls_in_parallel(40, 1))
+    statuses = [answer.status for answer in answers]
+    served = statuses.count(200)
+    assert 29 <= served <= 31  # one at once, and one in each of 30 seconds
+    assert statuses == [200] * served + [429] * (40 - served)  # in the order of arrival
+    assert 30 <= seconds < 31
+    assert answers[-1].headers["retry-after"] == "1"
+    assert "has waited 30 s for its turn, because this VPC may make 1 calls a second" in answers[-1].text
 
     world.wait(15)
-    of_shop = [line for line in world.lines() if line["vpc"] == "shop"]
-    assert [line.get("status") for line in of_shop] == [200] * 10 + [None]
-    assert (of_shop[-1]["refused_above_rate"], of_shop[-1]["top_pods"]) == (10, {"shop/worker": 10})
+    *lines, summary = world.lines()
+    assert [line["status"] for line in lines] == [200] * served
+    assert (summary["pod"], summary["node"]) == ("worker", world.net.node.name)
+    assert (summary["refused_above_rate"], summary["top_pods"]) == (40 - served, {"shop/worker": 40 - served})
     assert world.call().status == 200
 
 
-def test_a_client_that_retries_at_once_is_slowed_down(world):
-    async def retry_for_ten_seconds():
-        answers = []
-        async with Client() as client:
-            end = time.monotonic() + 10
-            while time.monotonic() < end:
-                answers.append(await client.call(request("/bank/refused")))
-        return answers
-
+def test_if_too_many_calls_wait_a_further_one_is_refused_after_a_second(world, monkeypatch):
+    monkeypatch.setattr(quotas, "_MOST_WAITING_CALLS", 3)
     world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 1\n")
-    answers = world.run(retry_for_ten_seconds())
-    assert len(answers) <= 21
-    assert answers[1].headers["retry-after"] == "1"
+    answers, _ = world.run(calls_in_parallel(6, 1))
+    assert count_statuses(answers) == {200: 4, 429: 2}
+    assert "3 calls of this VPC wait already" in answers[-1].text
+
+    # So a client that retries at once makes one call a second.
+    monkeypatch.setattr(quotas, "_MOST_WAITING_CALLS", 0)
+    answers, seconds = world.run(calls_in_parallel(1, 10))
+    assert seconds >= count_statuses(answers)[429] >= 4
+
+
+def test_a_client_that_retries_a_refused_call_at_once_is_slowed_down(world):
+    world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 1\n")
+    answers, seconds = world.run(calls_in_parallel(1, 11, "/bank/refused"))
+    assert count_statuses(answers) == {403: 11}
+    assert seconds >= 10
+
+
+@pytest.mark.parametrize("change", ["gives up", "is revoked", "loses its rule"])
+@pytest.mark.parametrize("after_s", [0.1, 0.9])
+def test_a_waiting_call_does_not_reach_the_server_if_its_pod(world, change, after_s):
+    async def wait_behind_two_calls():
+        async with Client() as first, Client() as second:
+            await first.call(request())
+            ahead = asyncio.create_task(first.call(request()))
+            await asyncio.sleep(0.01)
+            second.writer.write(request("/shop/late", method="POST"))
+            if change == "loses its rule":
+                world.net.secrets["rules.toml"] = rules_file(rule(allow=["GET /**"]), limits)
+            await ahead
+            await asyncio.sleep(after_s)
+            if change == "gives up":
+                second.writer.close()
+            elif change == "is revoked":
+                world.net.identities[world.shop] = None
+            await asyncio.sleep(5)
+
+    limits = "[limits]\ncalls_per_second = 1\nburst = 1\n"
+    world.set_rules(rule(), limits)
+    world.run(wait_behind_two_calls())
+    assert [head[:3] for head in world.server.heads] == [b"GET", b"GET"]
+
+
+def test_with_the_default_limits_600_downloads_hardly_wait(world, log_meter):
+    answers, seconds = world.run(calls_in_parallel(15, 40, "/shop/package-123/-/package-123-1.0.0.tgz"))
+    assert count_statuses(answers) == {200: 600}
+    assert seconds < 1.5
+
+    # The VPC ends while most of its lines wait.
+    assert len(world.lines()) < 300
+    world.net.delete_vpc("shop")
+    world.net.delete_vpc("bank")
+    world.net.run(asyncio.sleep(5), on=world.net.host("other"))
+    assert log_meter.lines == 600
+    assert max(log_meter.bytes_by_second.values()) <= 70_000
 
 
 def test_handshakes_above_their_rate_wait(world):
@@ -104,43 +212,34 @@ def test_handshakes_above_their_rate_wait(world):
     assert 4.5 <= world.run(seconds_for_twelve()) <= 6
 
 
-def test_a_vpc_with_the_longest_lines_stays_within_its_share_of_the_log_and_loses_none(world):
-    class Meter(logging.Handler):
-        def emit(self, record):
-            bytes_by_second[int(time.monotonic())] += len(record.getMessage())
+def test_a_vpc_with_the_longest_lines_loses_none_and_delays_no_line_of_another_vpc(world, log_meter):
+    async def call_of_bank():
+        await asyncio.sleep(3)
+        answers, seconds = await calls_in_parallel(1, 20)
+        await asyncio.sleep(0.5)
+        return count_statuses(answers), seconds < 0.5, log_meter.lines_by_vpc["bank"]
 
-    async def calls_for_a_minute():
-        forwarded = 0
-        async with Client() as client:
-            end = time.monotonic() + 60
-            while time.monotonic() < end:
-                forwarded += (await client.call(request("/shop/" + '"' * 300))).status == 200
-        return forwarded
+    async def both():
+        flood = calls_in_parallel(4, 150, "/shop/" + '"' * 300)
+        return await asyncio.gather(flood, world.bank.create_task(call_of_bank()))
 
-    world.set_rules(rule(), "[limits]\ncalls_per_second = 4\nburst = 20\nopen_calls = 5\n")
+    world.set_rules(rule(), BANK_RULE)
     pod = world.net.pod("shop", name="p" * 253, namespace="shop", service_account="agent")
-    bytes_by_second = Counter()
-    logger = logging.getLogger("credential_proxy.calls")
-    logger.addHandler(meter := Meter())
-    try:
-        forwarded = world.run(calls_for_a_minute(), on=pod)
-        world.wait(30)
-    finally:
-        logger.removeHandler(meter)
+    (answers, seconds), of_bank = world.run(both(), on=pod)
+    world.wait(4)
 
-    # 4 calls of 500 bytes a second. Within one second, the bucket can also spend what it has saved before.
-    assert max(bytes_by_second.values()) <= 2 * 2000
-    assert bytes_by_second.total() <= 2000 * 76
-    assert forwarded == len([line for line in world.lines() if line.get("status") == 200]) > 100
+    assert count_statuses(answers) == {200: 600}
+    assert seconds > 5  # 600 lines of 1,000 bytes at 64 kB a second, of which three seconds may wait
+    assert of_bank == ({200: 20}, True, 20)
+    assert log_meter.lines == 620
+    assert max(log_meter.bytes_by_second.values()) <= 70_000
 
 
-def test_waiting_lines_are_written_when_the_vpc_ends(world):
-    world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 10\n")
-    world.run(statuses_at_once(10))
-    assert len(world.lines()) < 10
-    world.net.delete_vpc("shop")
-    world.run(asyncio.sleep(3), on=world.bank)
-    assert len(world.lines()) == 10
+def test_a_refusal_because_of_the_log_does_not_blame_the_rate(world, monkeypatch):
+    monkeypatch.setattr(LogWriter, "has_room_for", lambda *_: False)
+    answer = world.call()
+    assert answer.status == 429
+    assert "because the node's log cannot take this VPC's calls any faster" in answer.text
 
 
 def test_a_connection_that_never_finishes_its_header_is_closed(world):

@@ -2,8 +2,11 @@
 
 import asyncio
 import base64
+import logging
 import socket
 import ssl
+import struct
+from contextlib import suppress
 
 import pytest
 
@@ -23,11 +26,13 @@ from rig import (
     Server,
     call,
     chunk,
+    client_context,
     request,
     rule,
     server_context,
 )
 
+RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 BANK_RULE = rule(namespace="bank", key_file="bank-key")
 
 
@@ -70,6 +75,43 @@ def test_the_first_rule_that_allows_the_call_chooses_the_key(world):
     assert world.server.connections == 2  # one for each key
 
 
+@pytest.mark.parametrize(
+    ("second_rule", "key"),
+    [
+        ({"allow": ["POST /**"], "key_file": "bank-key"}, KEY),
+        ({"allow": ["HEAD /**"], "key_file": None, "no_key": True}, KEY),
+        ({"allow": ["HEAD /**"], "key_file": "bank-key"}, BANK_KEY),  # as in 0.11.0
+    ],
+)
+def test_a_rule_for_get_allows_head_unless_a_rule_has_a_key_for_head(world, second_rule, key):
+    world.set_rules(rule(allow=["GET /shop/x"]), rule(**second_rule))
+    assert world.call(method="HEAD").status == 200
+    assert world.server.headers("Authorization") == [b"Bearer " + key]
+
+
+def test_head_allows_no_get_and_post_allows_no_head(world):
+    world.set_rules(rule(allow=["HEAD /a", "POST /b"]))
+    assert (world.call("/a").status, world.call("/b", method="HEAD").status) == (403, 403)
+
+
+@pytest.mark.parametrize("path", ["/shop/fix%2312", "/shop/100%25", "/shop/why%3F", "/shop/a;b"])
+def test_only_the_pattern_for_all_paths_allows_special_characters(world, path):
+    answer = world.call(path)
+    assert (answer.status, world.server.connections) == (400, 0)
+    assert "only the pattern /** allows this path" in answer.text
+
+    world.set_rules(rule(key_file="bank-key"), rule(allow=["GET /**"]))
+    assert world.call(path).status == 200
+    assert world.server.heads[0].startswith(f"GET {path} ".encode())
+    assert world.server.headers("Authorization") == [b"Bearer " + KEY]
+
+
+@pytest.mark.parametrize("path", ["//other.example.com/", "/%2fother", "/\\other", "/a/../b", "/a%0d%0a"])
+def test_even_that_pattern_allows_no_path_that_may_leave_the_host(world, path):
+    world.set_rules(rule(allow=["GET /**"]))
+    assert (world.call(path).status, world.server.connections) == (400, 0)
+
+
 def test_other_callers_are_refused_with_the_cause(world):
     def refusal(*arguments, **options):
         answer = world.call(*arguments, **options)
@@ -87,6 +129,8 @@ def test_other_callers_are_refused_with_the_cause(world):
 
     world.net.identities[world.shop] = None
     assert refusal() == "the calling Pod is unknown, or its access is revoked"
+    line = world.lines()[-1]
+    assert (line["namespace"], line["pod"], line["service_account"]) == ("shop", "worker", None)
     assert world.server.connections == world.other_server.connections == 0
 
 
@@ -109,7 +153,6 @@ def test_a_later_tenant_of_the_same_name_does_not_inherit_a_pinned_rule(world):
         "%c0%ae%c0%ae/bank",  # overlong UTF-8 for ..
         "%ef%bc%8e%ef%bc%8e/bank",  # fullwidth dots
         "a%ef%bc%8fb",  # a fullwidth slash
-        pytest.param("x" * 4096, id="long"),
     ],
 )
 def test_an_ambiguous_path_is_refused(world, rest):
@@ -140,9 +183,9 @@ def test_a_single_dot_does_not_count_as_a_segment_of_a_pattern(world):
     [
         (request(host=OTHER_HOST), 421),
         (request(host=f"{HOST}:8443"), 421),
-        (b"GET /shop/x HTTP/1.0\r\n\r\n", 421),
+        (request(host=""), 421),
         (request("/shop/x", f"Host: {OTHER_HOST}"), 400),
-        (request(f"https://{OTHER_HOST}/shop/x"), 400),
+        (request(f"https://{OTHER_HOST}/shop/x"), 421),
         (request("*", method="OPTIONS"), 400),
         (request("/shop/x", "Transfer-Encoding: chunked", method="POST", body=b"0\r\n\r\n"), 400),
         (request("/shop/x", "Transfer-Encoding: gzip, chunked", method="POST"), 400),
@@ -178,15 +221,24 @@ def test_other_spellings_of_the_host_pass(world, host):
 def test_only_harmless_end_to_end_headers_pass(world):
     passed = ["Range: bytes=1-", "Git-Protocol: version=2", "x-lower: a", "x-lower: b"]
     dropped = ["Connection: X-Hop, Authorization, Content-Length", "X-Hop: 1", "Cookie: a=1", "Upgrade: h2c"]
-    dropped += ["X-HTTP-Method-Override: DELETE", "X_Original_URL: /bank", "X-Forwarded-Host: a", "TE: gzip"]
+    dropped += ["X-HTTP-Method-Override: POST", "X_Original_URL: /bank", "X-Forwarded-Host: a", "TE: gzip"]
     world.call("/shop/x", *passed, *dropped, "Accept-Encoding: gzip", method="POST", body=b"body")
     assert world.server.heads[0].decode().split("\r\n")[1:-2] == [
         f"Host: {HOST}",
         *passed,
         f"Authorization: Bearer {KEY.decode()}",
         "Accept-Encoding: identity",
+        "Via: 1.1 juneau",
         "content-length: 4",
     ]
+
+
+@pytest.mark.parametrize("name", ["X-HTTP-Method-Override", "x-http-method", "X_Method_Override"])
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+def test_a_method_override_is_refused(world, name, method):
+    answer = world.call("/shop/x", f"{name}: {method}", method="POST", body=b"q=a")
+    assert (answer.status, world.server.connections) == (400, 0)
+    assert f"the header {name} overrides the method" in answer.text
 
 
 def test_a_chunked_body_arrives_without_its_trailers(world):
@@ -278,6 +330,7 @@ def test_a_name_without_a_certificate_fails_in_tls_and_is_logged(world, name):
     with pytest.raises(OSError):
         world.run(connect())
     [line] = world.lines()
+    assert (line["pod"], line["node"]) == ("worker", world.net.node.name)
     if name == "10.80.0.4":  # TLS has no place for an address
         assert (line["host"], line["error"]) == (None, "the Pod has named no host in TLS")
     else:
@@ -294,6 +347,58 @@ def test_a_pod_that_does_not_trust_the_ca_is_logged(world):
     world.wait(1)
     [line] = world.lines()
     assert (line["pod"], line["error"]) == ("worker", "TLS has failed: TLSV1_ALERT_UNKNOWN_CA")
+
+
+async def shake_hands(reader, writer):
+    """Return the client's TLS object and its unsent last flight, once it has got the certificate."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = client_context().wrap_bio(incoming, outgoing, server_hostname=HOST)
+    while True:
+        try:
+            tls.do_handshake()
+            return tls, outgoing
+        except ssl.SSLWantReadError:
+            writer.write(outgoing.read())
+            incoming.write(await reader.read(2**16))
+
+
+@pytest.mark.parametrize("ending", ["FIN", "reset", "close_notify"])
+@pytest.mark.parametrize("when", ["in the handshake", "with its end", "after it"])
+def test_a_pod_that_rejects_the_certificate_is_logged_however_it_closes(world, when, ending):
+    async def reject():
+        reader, writer = await asyncio.open_connection(HOST, 443)
+        tls, outgoing = await shake_hands(reader, writer)
+        if when == "in the handshake":
+            outgoing.read()
+        elif when == "after it":
+            writer.write(outgoing.read())
+            await asyncio.sleep(1)
+        if ending == "close_notify":
+            with suppress(ssl.SSLWantReadError):
+                tls.unwrap()
+        writer.write(outgoing.read())
+        if ending == "reset":
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+        writer.close()
+        await asyncio.sleep(1)
+
+    world.run(reject())
+    [line] = world.lines()
+    assert (line["pod"], line["host"], line["status"]) == ("worker", HOST, None)
+    assert "it may not trust the CA" in line["error"] or "TLS has failed" in line["error"]
+    assert [each.message for each in world.caplog.records if each.levelno >= logging.WARNING] == []
+
+
+def test_a_session_of_tls_1_2_is_not_resumed(world):
+    def connect_twice():
+        context = ssl.create_default_context(cadata=certificate_pem(OPERATORS_CA.certificate).decode())
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        with context.wrap_socket(socket.create_connection((HOST, 443)), server_hostname=HOST) as first:
+            plain = socket.create_connection((HOST, 443))
+            with context.wrap_socket(plain, server_hostname=HOST, session=first.session) as second:
+                return second.session_reused
+
+    assert world.run(asyncio.to_thread(connect_twice)) is False
 
 
 # The upstream server's certificate
