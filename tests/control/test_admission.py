@@ -207,11 +207,11 @@ def test_overlaps_are_the_same_as_if_every_pair_were_compared(
 ):
     found = CidrIndex()
     for vpc_name, names in before.items():
-        found.share(vpc_name, frozenset(Key("Table", name) for name in names))
+        found.set_transit_tables(vpc_name, frozenset(Key("Table", name) for name in names))
     for each in added:
         found.add(each)
     for vpc_name in ("blue", "green"):
-        found.share(vpc_name, frozenset(Key("Table", name) for name in after.get(vpc_name, ())))
+        found.set_transit_tables(vpc_name, frozenset(Key("Table", name) for name in after.get(vpc_name, ())))
     for each in (*removed, *added[:3]):
         found.remove(each)
     left = {each for each in added[3:] if each not in removed}

@@ -26,23 +26,28 @@ _HASH_SEPARATOR: Final = "---"
 
 
 def subnet_pool(subnet: str) -> str:
+    """Return the name of the AllocationPool with the addresses of a Subnet."""
     return _valid_name(f"subnet-ip-{subnet}")
 
 
 def endpoint_pool(vpc: str) -> str:
+    """Return the name of the AllocationPool with the addresses for a Vpc's VpcEndpoints."""
     return _valid_name(f"vpc-endpoint-ip-{vpc}")
 
 
 def claim(pool: str, owner: Key, attribute: str) -> str:
+    """Return the name of the AllocationClaim for the value from `pool` that `owner` will have in its field
+    `attribute`, such as `status.vni`.
+    """
     field = attribute.lower().replace(".", "-", 2)
     return _joined_name(pool, owner.kind.lower(), owner.namespace, owner.name, field)
 
 
 def rollback_guards(gateway: Key) -> tuple[str, str]:
     """Return the names of a NATGateway's claims for `status.tableID` and for `status.domainTableID`."""
-    return claim(ROUTE_TABLE_IDS, gateway, "status.tableID"), claim(
-        ROUTE_TABLE_IDS, gateway, "status.domainTableID"
-    )
+    table_claim = claim(ROUTE_TABLE_IDS, gateway, "status.tableID")
+    domain_table_claim = claim(ROUTE_TABLE_IDS, gateway, "status.domainTableID")
+    return table_claim, domain_table_claim
 
 
 def pod_address_field(pod: str) -> str:
@@ -60,14 +65,17 @@ def is_claim_of(pool: str, name: str) -> bool:
 
 
 def lease(pool: str, value: AllocationValue) -> str:
+    """Return the name of the AllocationLease that marks `value` of `pool` as allocated."""
     return _joined_name(pool, str(value))
 
 
 def nat_attachment(node: str, vpc: str) -> str:
+    """Return the name of the ServiceNATAttachment, which holds a node's SNAT address in a Vpc."""
     return _joined_name(node, vpc)
 
 
 def interface(pod: str, interface: str = POD_INTERFACE) -> str:
+    """Return the name of a Pod's NetworkInterface, such as `web.eth0`."""
     return _valid_name(f"{pod}.{interface}")
 
 
@@ -79,24 +87,28 @@ def pod_of_interface(name: str) -> str:
 
 
 def _joined_name(*parts: str) -> str:
-    given = [part for part in parts if part]
-    return _valid_name("--".join(given), "\0".join(given), ambiguous=any("--" in part for part in given))
+    """Return an object name that consists of the non-empty parts, separated by "--"."""
+    nonempty_parts = [part for part in parts if part]
 
-
-def _valid_name(wanted: str, source: str = "", *, ambiguous: bool = False) -> str:
-    """Return `wanted` as an object name. If it is too long, has invalid characters, contains "---" or is
-    `ambiguous`, sanitize and truncate it, and append "---" and a hash of `source`, which defaults to
-    `wanted`. Set `ambiguous` if another object could have the same `wanted`.
-    """
-    valid = re.sub(r"[^a-z0-9.-]", "-", wanted)
-    if (
-        valid == wanted
-        and len(wanted) <= _MAX_NAME_LENGTH
-        and _HASH_SEPARATOR not in wanted
-        and not ambiguous
-    ):
-        return wanted
-    digest = blake2b((source or wanted).encode(), digest_size=8).hexdigest()
-    return (
-        valid[: _MAX_NAME_LENGTH - len(_HASH_SEPARATOR) - len(digest)].rstrip("-.") + _HASH_SEPARATOR + digest
+    # ("a--b", "c") and ("a", "b--c") would get the same name. Then a hash tells them apart, whose input has a
+    # separator that no part contains.
+    is_ambiguous = any("--" in part for part in nonempty_parts)
+    return _valid_name(
+        "--".join(nonempty_parts), hash_input="\0".join(nonempty_parts), ambiguous=is_ambiguous
     )
+
+
+def _valid_name(text: str, hash_input: str = "", *, ambiguous: bool = False) -> str:
+    """Return `text` as a valid object name. Set `ambiguous` if another object could have the same `text`.
+
+    A text that cannot be used as it is gets a suffix with a hash of `hash_input`, which defaults to `text`.
+    """
+    sanitized = re.sub(r"[^a-z0-9.-]", "-", text)
+    is_valid = sanitized == text and len(text) <= _MAX_NAME_LENGTH
+    may_collide = ambiguous or _HASH_SEPARATOR in text
+    if is_valid and not may_collide:
+        return text
+
+    digest = blake2b((hash_input or text).encode(), digest_size=8).hexdigest()
+    suffix = _HASH_SEPARATOR + digest
+    return sanitized[: _MAX_NAME_LENGTH - len(suffix)].rstrip("-.") + suffix

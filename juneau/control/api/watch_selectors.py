@@ -35,20 +35,24 @@ class Selector(NamedTuple):
             return False
         if self.labels is None:
             return True
-        value = resource.metadata.labels.get(VPC_LABEL)
-        return value in self.labels if self.labels else value is None
+        vpc_label = resource.metadata.labels.get(VPC_LABEL)
+        if not self.labels:  # an empty set selects the objects without the label
+            return vpc_label is None
+        return vpc_label in self.labels
 
     def query(self) -> dict[str, str]:
         """Return the query parameters that make a Kubernetes API server apply this selector."""
-        found = {"fieldSelector": f"spec.nodeName={self.node}"} if self.node else {}
+        parameters = {"fieldSelector": f"spec.nodeName={self.node}"} if self.node else {}
         if self.labels is not None:
             values = ",".join(sorted(self.labels))
-            found["labelSelector"] = f"{VPC_LABEL} in ({values})" if values else f"!{VPC_LABEL}"
-        return found
+            parameters["labelSelector"] = f"{VPC_LABEL} in ({values})" if values else f"!{VPC_LABEL}"
+        return parameters
 
     @classmethod
     def from_query(cls, query: Mapping[str, str]) -> Selector:
-        """The reverse of `query`. Other selectors are ignored."""
+        """Return the selector that these query parameters stand for. This is the reverse of the method
+        `query`, and ignores selectors which that method cannot produce.
+        """
         on_node = re.fullmatch(r"spec\.nodeName=([\w.-]+)", query.get("fieldSelector", ""))
         node = on_node[1] if on_node else ""
 

@@ -17,7 +17,7 @@ HINT: Final = "write bits per second from 1k to 1P, such as 100M"
 
 
 def written_limits(resource: Vpc | Pod) -> dict[str, str]:
-    """Return the quantities as their author wrote them, by direction."""
+    """Return the bandwidth limits as their author wrote them, such as {"egress": "100M"}."""
     if isinstance(resource, Vpc):
         limits = resource.spec.bandwidth
         return limits.model_dump(exclude_none=True) if limits else {}
@@ -32,16 +32,15 @@ def describe_limits(resource: Vpc | Pod) -> str:
 
 
 def bandwidth_of(resource: Vpc | Pod) -> Bandwidth:
-    """Return the limits to enforce.
+    """Return the bandwidth limits to enforce, in bits per second. 0 means no limit.
 
-    The webhook of an earlier release admits invalid ones. That of a Vpc protects other tenants, so it fails
-    closed. That of a Pod is ignored: its author could as well have left it out.
+    A stored limit may be invalid, because the webhook of an earlier release did not check it. A Vpc's limit
+    protects other tenants, so an invalid one becomes the lowest limit. A Pod's invalid limit is ignored,
+    because its author could as well have left it out.
     """
-    if_invalid = _MIN_BITS_PER_S if isinstance(resource, Vpc) else 0
+    fallback = _MIN_BITS_PER_S if isinstance(resource, Vpc) else 0
     limits = written_limits(resource)
-    return Bandwidth(
-        **{direction: _parse_bits_per_s(text) or if_invalid for direction, text in limits.items()}
-    )
+    return Bandwidth(**{direction: _parse_bits_per_s(text) or fallback for direction, text in limits.items()})
 
 
 def invalid_limit_messages(resource: Vpc | Pod) -> Iterator[str]:
@@ -56,6 +55,7 @@ def invalid_limit_messages(resource: Vpc | Pod) -> Iterator[str]:
 
 
 def _parse_bits_per_s(text: str) -> int | None:
+    """Return the rate that a quantity such as 100M stands for, or None if it is invalid or out of range."""
     try:
         rate = math.ceil(parse_quantity(text))
     except ValueError:

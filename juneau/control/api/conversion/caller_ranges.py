@@ -49,13 +49,14 @@ _BROADCAST: Final = IPv4Address("255.255.255.255")
 
 
 def is_lease(lease: AllocationLease) -> bool:
-    return (
-        lease.spec.pool_ref.name == POOL
-        and _parse_caller_range(f"{lease.spec.value.ip}/{RANGE_PREFIX}") is not None
-    )
+    """Return whether an AllocationLease marks a valid caller range, and not a value of an ordinary pool."""
+    if lease.spec.pool_ref.name != POOL:
+        return False
+    return _parse_caller_range(f"{lease.spec.value.ip}/{RANGE_PREFIX}") is not None
 
 
 def range_in(lease: AllocationLease) -> IPv4Network:
+    """Return the caller range that a lease marks. The lease stores only the range's first address."""
     return range_of(IPv4Address(lease.spec.value.ip))
 
 
@@ -65,6 +66,7 @@ def vpc_name(lease: AllocationLease) -> str:
 
 
 def new_lease(vpc: Vpc, cidr: IPv4Network) -> AllocationLease:
+    """Return an AllocationLease, not yet stored, that marks `cidr` as the caller range of `vpc`."""
     value = AllocationValue(ip=str(cidr.network_address))
     metadata = ObjectMeta(name=generated_names.lease(POOL, value), annotations={f"{ANNOTATION}vpc": vpc.name})
     claim = ClaimReference(name=_placeholder_claim_key(vpc.name).name, uid=vpc.metadata.uid)
@@ -75,11 +77,12 @@ def new_lease(vpc: Vpc, cidr: IPv4Network) -> AllocationLease:
 def leases_for_vpc_name(objects: Objects, vpc: str) -> list[AllocationLease]:
     """Return the leases of all Vpcs that have had this name."""
     return [
-        each for each in objects.referring(AllocationLease, _placeholder_claim_key(vpc)) if is_lease(each)
+        lease for lease in objects.referring(AllocationLease, _placeholder_claim_key(vpc)) if is_lease(lease)
     ]
 
 
 def lease_at(objects: Objects, cidr: IPv4Network) -> AllocationLease | None:
+    """Return the lease that marks the caller range `cidr`, or None if that range was never allocated."""
     value = AllocationValue(ip=str(cidr.network_address))
     return objects.get(AllocationLease, generated_names.lease(POOL, value))
 
@@ -91,10 +94,10 @@ def lease_of(objects: Objects, vpc: Vpc) -> AllocationLease | None:
     Vpc's uid. A restored Vpc has a new uid and no status, so the last resort is the range in its annotation.
     """
     leases = leases_for_vpc_name(objects, vpc.name)
-    in_status = (each for each in leases if range_in(each) in vpc.status.caller_ranges)
-    by_uid = (each for each in leases if each.spec.claim_ref.uid == vpc.metadata.uid)
-    by_record = (each for each in leases if range_in(each) == recorded_range(vpc))
-    return next(in_status, None) or next(by_uid, None) or next(by_record, None)
+    in_status = (lease for lease in leases if range_in(lease) in vpc.status.caller_ranges)
+    by_uid = (lease for lease in leases if lease.spec.claim_ref.uid == vpc.metadata.uid)
+    in_annotation = (lease for lease in leases if range_in(lease) == recorded_range(vpc))
+    return next(in_status, None) or next(by_uid, None) or next(in_annotation, None)
 
 
 def annotation_value(vpc: Vpc, cidr: IPv4Network) -> str:
@@ -124,9 +127,10 @@ def find_never_used_range(objects: Objects, installation: Installation, start: i
 
     The search begins at the range with the index `start` in the pool, and wraps around.
     """
-    reserved = {each.metadata.annotation(ALLOCATED).partition("=")[2] for each in objects.all(Vpc)}
+    # The annotation has the form NAME=CIDR. A restored Vpc will ask for that CIDR again.
+    recorded_cidrs = {vpc.metadata.annotation(ALLOCATED).partition("=")[2] for vpc in objects.all(Vpc)}
     for cidr in _usable_ranges(installation, start):
-        if lease_at(objects, cidr) is None and str(cidr) not in reserved:
+        if lease_at(objects, cidr) is None and str(cidr) not in recorded_cidrs:
             return cidr
     return None
 
@@ -139,12 +143,12 @@ def find_longest_released_lease(
     """
     released: list[tuple[datetime, AllocationLease]] = []
     for lease in objects.referring(AllocationLease, Key("AllocationPool", POOL)):
-        state = lease.status.condition(RELEASED)
-        since = state.last_transition_time if state and state.status == "True" else None
-        if since is None or now - since < REUSE_DELAY or not is_lease(lease):
+        condition = lease.status.condition(RELEASED)
+        released_at = condition.last_transition_time if condition and condition.status == "True" else None
+        if released_at is None or now - released_at < REUSE_DELAY or not is_lease(lease):
             continue
         if _is_usable(range_in(lease), installation) and not is_held(objects, lease):
-            released.append((since, lease))
+            released.append((released_at, lease))
     if not released:
         return None
     _, oldest = min(released, key=itemgetter(0))
@@ -152,16 +156,18 @@ def find_longest_released_lease(
 
 
 def is_held(objects: Objects, lease: AllocationLease) -> bool:
+    """Return whether the Vpc for which a lease was made exists, and still has that lease's range."""
     vpc = objects.get(Vpc, vpc_name(lease))
-    held = lease_of(objects, vpc) if vpc else None
-    return held is not None and held.name == lease.name
+    current_lease = lease_of(objects, vpc) if vpc else None
+    return current_lease is not None and current_lease.name == lease.name
 
 
 def _usable_ranges(installation: Installation, start: int) -> Iterator[IPv4Network]:
+    """Yield each usable range of the caller pool once. Begin at the index `start`, and wrap around."""
     pool = installation.caller_pool
     count = pool.num_addresses // _RANGE_SIZE
     for position in range(start, start + count):
-        cidr = range_of(pool[position % count * _RANGE_SIZE])
+        cidr = range_of(pool[(position % count) * _RANGE_SIZE])
         if _is_usable(cidr, installation):
             yield cidr
 
@@ -170,9 +176,9 @@ def _is_usable(cidr: IPv4Network, installation: Installation) -> bool:
     """Return whether a range is within `installation.caller_pool`, does not contain 255.255.255.255, and
     overlaps no Pod or Service CIDR of the cluster.
     """
-    taken = (*installation.service_cidrs, *installation.pod_cidrs)
+    cluster_cidrs = (*installation.service_cidrs, *installation.pod_cidrs)
     in_pool = cidr.subnet_of(installation.caller_pool)
-    return in_pool and _BROADCAST not in cidr and not any(map(cidr.overlaps, taken))
+    return in_pool and _BROADCAST not in cidr and not any(map(cidr.overlaps, cluster_cidrs))
 
 
 def _placeholder_claim_key(vpc: str) -> Key:

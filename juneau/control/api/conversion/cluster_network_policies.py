@@ -42,102 +42,130 @@ class _Unsupported(Exception):
     """Raised for a part of a policy that juneau does not support. The message names that part."""
 
 
-def cluster_policy_of(given: ClusterNetworkPolicy) -> ClusterPolicy:
-    spec = given.spec
-    reader = _RuleReader(given)
+def cluster_policy_of(policy: ClusterNetworkPolicy) -> ClusterPolicy:
+    """Convert a ClusterNetworkPolicy. Its unsupported parts fail closed, and the result lists them as
+    `shortfalls`.
+    """
+    spec = policy.spec
+    reader = _RuleReader(policy)
     rules = list(reader.rules())
     try:
         tier = Tier(spec.tier)
         subject = _convert_pod_selection(spec.subject)
     except (ValueError, _Unsupported):
+        # We cannot tell which Pods are meant. So select all Pods, and drop the rules that would allow
+        # traffic.
         reader.shortfalls.append("the tier or subject is not supported, so its Deny rules apply to all Pods")
         tier = Tier.BASELINE if spec.tier == Tier.BASELINE else Tier.ADMIN
         subject = PodSelection(EVERYTHING, EVERYTHING)
         rules = [
-            each._replace(has_unknown_subject=True) for each in rules if each.action is not Action.ACCEPT
+            rule._replace(has_unknown_subject=True) for rule in rules if rule.action is not Action.ACCEPT
         ]
-    return ClusterPolicy(given.name, tier, spec.priority, subject, tuple(rules), tuple(reader.shortfalls))
+    return ClusterPolicy(policy.name, tier, spec.priority, subject, tuple(rules), tuple(reader.shortfalls))
 
 
-def domain_name_rules_of(given: ClusterNetworkPolicy) -> PolicyNames | None:
+def domain_name_rules_of(resource: ClusterNetworkPolicy) -> PolicyNames | None:
     """Return the rules of a policy that allow egress to domain names, or None if it has none. The DNS service
     needs them to allow the addresses that those names resolve to.
     """
-    policy = cluster_policy_of(given)
-    rules = tuple(each.domain_names for each in policy.rules if each.domain_names)
-    return PolicyNames(given.name, EVERY_VPC, rules, policy.subject.namespaces) if rules else None
+    policy = cluster_policy_of(resource)
+    rules = tuple(rule.domain_names for rule in policy.rules if rule.domain_names)
+    return PolicyNames(resource.name, EVERY_VPC, rules, policy.subject.namespaces) if rules else None
 
 
 class _RuleReader:
     def __init__(self, policy: ClusterNetworkPolicy) -> None:
         self._policy = policy
         self.shortfalls: list[str] = []
-        self._name_rules: Counter[str] = Counter()
+        self._identity_counts: Counter[str] = Counter()
 
     def rules(self) -> Iterator[ClusterRule]:
+        """Yield the converted rules of the policy. For each that cannot be enforced as it is written, append
+        a message to `self.shortfalls`.
+        """
         for direction in Direction:
-            for number, given in enumerate(getattr(self._policy.spec, direction), 1):
-                place = f"{direction} rule {number}" + (f" ({given.name})" if given.name else "")
-                title = f"{self._policy}, {place}"
+            for number, written in enumerate(getattr(self._policy.spec, direction), 1):
+                rule_label = f"{direction} rule {number}"
+                if written.name:
+                    rule_label += f" ({written.name})"
+                title = f"{self._policy}, {rule_label}"
+
                 try:
-                    yield self._rule(given, title, direction)
-                except _Unsupported as error:  # the API prescribes this for unknown peers
-                    effect = "matches nothing" if given.action == Action.ACCEPT else "denies everything"
-                    self.shortfalls.append(f"in a Subnet, {place} {effect}: {error} is not supported")
-                    if given.action != Action.ACCEPT:
+                    yield self._convert_rule(written, title, direction)
+                except _Unsupported as error:
+                    # Fail closed, as the API prescribes for unknown peers.
+                    effect = "matches nothing" if written.action == Action.ACCEPT else "denies everything"
+                    self.shortfalls.append(f"in a Subnet, {rule_label} {effect}: {error} is not supported")
+                    if written.action != Action.ACCEPT:
                         yield make_deny_all_rule(title, direction)
-                if any(each.sctp for each in given.protocols or ()):
-                    if given.action == Action.PASS:
+
+                # BPF does not read the ports of SCTP, so such a rule fails closed too.
+                if any(protocol.sctp for protocol in written.protocols or ()):
+                    if written.action == Action.PASS:
                         effect = "may match any"
-                    elif given.action == Action.DENY:
+                    elif written.action == Action.DENY:
                         effect = "matches every"
                     else:
                         effect = "matches no"
-                    self.shortfalls.append(f"in a Subnet, {place} {effect} SCTP port")
+                    self.shortfalls.append(f"in a Subnet, {rule_label} {effect} SCTP port")
 
-    def _rule(
-        self, given: ClusterIngressRule | ClusterEgressRule, title: str, direction: Direction
+    def _convert_rule(
+        self, written: ClusterIngressRule | ClusterEgressRule, title: str, direction: Direction
     ) -> ClusterRule:
-        if given.action not in tuple(Action):
-            raise _Unsupported(f"the action {given.action!r}")
-        rule = ClusterRule(title, direction, Action(given.action))
-        if given.protocols:
-            rule = rule._replace(
-                ports=tuple(
-                    prefix for each in given.protocols for prefix in _protocol_prefixes(each, rule.action)
-                ),
-                port_names=tuple(filter(None, (each.destination_named_port for each in given.protocols))),
-            )
-        names: list[str] = []
-        for peer in given.peers:
+        """Convert one rule of the policy. Raise _Unsupported if juneau cannot enforce a part of it."""
+        if written.action not in tuple(Action):
+            raise _Unsupported(f"the action {written.action!r}")
+        rule = ClusterRule(title, direction, Action(written.action))
+
+        if written.protocols:
+            port_prefixes: list[Prefix] = []
+            port_names = []
+            for protocol in written.protocols:
+                port_prefixes += _protocol_prefixes(protocol, rule.action)
+                if protocol.destination_named_port:
+                    port_names.append(protocol.destination_named_port)
+            rule = rule._replace(ports=tuple(port_prefixes), port_names=tuple(port_names))
+
+        domain_names: list[str] = []
+        for peer in written.peers:
             match peer:
                 case ClusterEgressPeer(networks=tuple(cidrs)):
-                    ranges = filter(None, map(range_of, cidrs))  # a Vpc has no IPv6
-                    rule = rule._replace(
-                        networks=(*rule.networks, *(next(split_into_prefixes(*r, 32)) for r in ranges))
-                    )
+                    rule = rule._replace(networks=(*rule.networks, *_ipv4_prefixes(cidrs)))
                 case ClusterEgressPeer(nodes=PolicySelector() as nodes):
                     rule = rule._replace(nodes=(*rule.nodes, _convert_selector(nodes)))
-                case ClusterEgressPeer(domain_names=tuple(listed)):
-                    names += listed
+                case ClusterEgressPeer(domain_names=tuple(peer_names)):
+                    domain_names += peer_names
                 case _:
                     rule = rule._replace(pods=(*rule.pods, _convert_pod_selection(peer)))
-        return rule._replace(domain_names=self._name_rule(rule, given.name, names)) if names else rule
 
-    def _name_rule(self, rule: ClusterRule, name: str, names: list[str]) -> NameRule:
-        """Return a NameRule, which is an id and the allowed domain patterns, for the domain `names` of the
-        policy's rule called `name`. Raise _Unsupported for an invalid domain name, or unless the rule is an
-        Accept rule of the Admin tier.
+        if domain_names:
+            rule = rule._replace(domain_names=self._make_name_rule(rule, written.name, domain_names))
+        return rule
+
+    def _make_name_rule(self, rule: ClusterRule, rule_name: str, domain_names: list[str]) -> NameRule:
+        """Return a NameRule, which is an id and the allowed domain patterns, for one rule of the policy.
+        Raise _Unsupported for an invalid domain name, or unless the rule is an Accept rule of the Admin tier.
 
         The id does not depend on the domain names, or on rules with another name or other ports. So the
         addresses that DNS has allowed for this rule stay allowed when those change.
         """
         if rule.action is not Action.ACCEPT or self._policy.spec.tier != Tier.ADMIN:
             raise _Unsupported("domainNames outside an Accept rule of the Admin tier")
-        identity = f"{self._policy.name} {name!r} {rule.ports}"
-        self._name_rules[identity] += 1
-        rule_id = policy_rule_id(f"{identity} {self._name_rules[identity]}")
-        return NameRule(rule_id, tuple(map(_domain_pattern, names)))
+
+        # Rules with the same name and ports are numbered, so that each gets an id of its own.
+        identity = f"{self._policy.name} {rule_name!r} {rule.ports}"
+        self._identity_counts[identity] += 1
+        rule_id = policy_rule_id(f"{identity} {self._identity_counts[identity]}")
+        return NameRule(rule_id, tuple(map(_domain_pattern, domain_names)))
+
+
+def _ipv4_prefixes(cidrs: tuple[str, ...]) -> Iterator[Prefix]:
+    """Yield each IPv4 CIDR as a pair of address and prefix length. Skip the others: a Vpc has no IPv6."""
+    for cidr in cidrs:
+        address_range = range_of(cidr)
+        if address_range is not None:
+            first, last = address_range
+            yield next(split_into_prefixes(first, last, 32))  # the range of a CIDR is exactly one prefix
 
 
 def _domain_pattern(name: str) -> str:
@@ -147,42 +175,55 @@ def _domain_pattern(name: str) -> str:
         raise _Unsupported(f"the domain name {name!r}") from None
 
 
-def _convert_pod_selection(given: ClusterPods) -> PodSelection:
-    if given.namespaces is not None:
-        return PodSelection(_convert_selector(given.namespaces), EVERYTHING)
-    if given.pods is None or given.pods.pod_selector is None:
+def _convert_pod_selection(peer: ClusterPods) -> PodSelection:
+    """Convert a subject or peer that selects whole namespaces, or Pods in namespaces. Raise _Unsupported if
+    it does neither.
+    """
+    if peer.namespaces is not None:
+        return PodSelection(_convert_selector(peer.namespaces), EVERYTHING)
+    if peer.pods is None or peer.pods.pod_selector is None:
         raise _Unsupported("a peer's type")
     return PodSelection(
-        _convert_selector(given.pods.namespace_selector), _convert_selector(given.pods.pod_selector)
+        _convert_selector(peer.pods.namespace_selector), _convert_selector(peer.pods.pod_selector)
     )
 
 
-def _convert_selector(given: PolicySelector) -> Selector:
+def _convert_selector(selector: PolicySelector) -> Selector:
     """Convert a selector. Raise _Unsupported for an operator that is unknown, or that wrongly has or lacks
     values. The CRD does not reject those.
     """
-    for each in given.match_expressions:
-        if each.operator not in (("In", "NotIn") if each.values else ("Exists", "DoesNotExist")):
-            raise _Unsupported(f"the operator {each.operator!r} with {len(each.values)} values")
-    return selector_of(given)
+    for expression in selector.match_expressions:
+        valid_operators = ("In", "NotIn") if expression.values else ("Exists", "DoesNotExist")
+        if expression.operator not in valid_operators:
+            raise _Unsupported(f"the operator {expression.operator!r} with {len(expression.values)} values")
+    return selector_of(selector)
 
 
-def _protocol_prefixes(given: ClusterProtocol, action: Action) -> Iterator[Prefix]:
-    if given.tcp:
-        yield from _port_prefixes(Protocol.TCP, given.tcp)
-    elif given.udp:
-        yield from _port_prefixes(Protocol.UDP, given.udp)
-    elif not given.sctp and not given.destination_named_port:
+def _protocol_prefixes(entry: ClusterProtocol, action: Action) -> Iterator[Prefix]:
+    """Yield the prefixes of (protocol, port) keys that one entry of a rule's `protocols` matches."""
+    if entry.tcp:
+        yield from _port_prefixes(Protocol.TCP, entry.tcp)
+        return
+    if entry.udp:
+        yield from _port_prefixes(Protocol.UDP, entry.udp)
+        return
+    if not entry.sctp and not entry.destination_named_port:
         raise _Unsupported("a protocol")
-    elif action is Action.DENY:  # BPF does not read the ports of SCTP, and a name may stand for one
+
+    # The entry has an SCTP port, or a port name that may stand for one. BPF does not read the ports of SCTP,
+    # so fail closed: Deny matches all of them, Accept matches none, and Pass marks the port as unknown.
+    if action is Action.DENY:
         yield _ALL_SCTP
     elif action is Action.PASS:
-        protocols = (SCTP,) if given.sctp else (SCTP, Protocol.TCP, Protocol.UDP)
-        yield from ((unknown_port(each), 32) for each in protocols)
+        protocols = (SCTP,) if entry.sctp else (SCTP, Protocol.TCP, Protocol.UDP)
+        yield from ((unknown_port(protocol), 32) for protocol in protocols)
 
 
-def _port_prefixes(protocol: Protocol, given: ClusterTransport) -> Iterator[Prefix]:
-    port = given.destination_port
+def _port_prefixes(protocol: Protocol, transport: ClusterTransport) -> Iterator[Prefix]:
+    """Split a destination port or port range into prefixes of 32-bit (protocol, port) keys. Raise
+    _Unsupported if it is missing or invalid.
+    """
+    port = transport.destination_port
     if port is None:
         raise _Unsupported(f"{protocol.name} without destinationPort")
     if port.range:

@@ -37,31 +37,34 @@ def reserved_domains(cluster_domain: str) -> list[str]:
 
 
 def is_reserved(name: str, cluster_domain: str = CLUSTER_DOMAIN) -> bool:
+    """Return whether a DNS name is in the cluster's domain or in a reverse zone, which juneau
+    answers itself.
+    """
     return any(name == domain or name.endswith(f".{domain}") for domain in reserved_domains(cluster_domain))
 
 
 def older_zone(objects: Objects, zone: DNSZone) -> DNSZone | None:
     """Return an older zone of the same Vpc with the same domain, or None."""
-    found = objects.named(DNSZone, zone.spec.vpc, zone.spec.domain)
-    return next((other for other in found if other.is_older_than(zone)), None)
+    same_domain = objects.named(DNSZone, zone.spec.vpc, zone.spec.domain)
+    return next((other for other in same_domain if other.is_older_than(zone)), None)
 
 
 def older_record(objects: Objects, record: DNSRecord) -> DNSRecord | None:
     """Return an older record of the same zone with the same name, or None."""
-    found = objects.named(DNSRecord, record.spec.zone, record.spec.name)
-    return next((other for other in found if other.is_older_than(record)), None)
+    same_name = objects.named(DNSRecord, record.spec.zone, record.spec.name)
+    return next((other for other in same_name if other.is_older_than(record)), None)
 
 
 def older_endpoints(objects: Objects, endpoint: VpcEndpoint) -> dict[str, VpcEndpoint]:
     """Return the names in `dnsNames` that an older VpcEndpoint of the same Vpc has too, each mapped to that
     VpcEndpoint.
     """
-    found = {}
+    older_by_name = {}
     for name in endpoint.spec.dns_names:
         for other in objects.named(VpcEndpoint, endpoint.spec.vpc, name):
             if other.is_older_than(endpoint):
-                found[name] = other
-    return found
+                older_by_name[name] = other
+    return older_by_name
 
 
 async def resolve_record(objects: Objects, record: DNSRecord, vpc: str) -> list[IPv4Address]:
@@ -72,22 +75,25 @@ async def resolve_record(objects: Objects, record: DNSRecord, vpc: str) -> list[
     the record names is missing, invalid or in another Vpc. One such source invalidates the whole record, so
     that missing addresses do not go unnoticed.
     """
-    found = {
+    addresses = {
         address for source in record.spec.sources for address in _named_source_addresses(objects, source, vpc)
     }
-    async with aclosing(_selected_pod_addresses(objects, record.pod_selectors, vpc)) as of_pods:
-        async for address in of_pods:
-            found.add(address)
-            if len(found) > MAX_ADDRESSES:  # to count them all, each new Pod would cost a pass over all
+    async with aclosing(_selected_pod_addresses(objects, record.pod_selectors, vpc)) as pod_addresses:
+        async for address in pod_addresses:
+            addresses.add(address)
+            if len(addresses) > MAX_ADDRESSES:  # to count them all, each new Pod would cost a pass over all
                 break
-    if len(found) > MAX_ADDRESSES:
+    if len(addresses) > MAX_ADDRESSES:
         hint = "use several records, or select fewer Pods"
         cause = f"at least {MAX_ADDRESSES + 1} addresses, allowed 1..{MAX_ADDRESSES}"
         raise UnusableRecord("TooManyAddresses", f"{cause}: {hint}")
-    return sorted(found)
+    return sorted(addresses)
 
 
 def _named_source_addresses(objects: Objects, source: RecordSource, vpc: str) -> Iterator[IPv4Address]:
+    """Yield the address of a record's source that names an IP, a NetworkInterface or a VpcEndpoint, if that
+    source is ready. Raise UnusableRecord if the named object is missing or is not in `vpc`.
+    """
     if source.ip:
         yield source.ip
     elif source.network_interface:
@@ -97,8 +103,8 @@ def _named_source_addresses(objects: Objects, source: RecordSource, vpc: str) ->
             raise _source_not_found_error(key, "networkInterface")
         subnet = objects.get(Subnet, interface.spec.subnet)
         if subnet is None:
-            text = f"{key} is in Subnet {interface.spec.subnet}, which does not exist: create it"
-            raise UnusableRecord("InvalidSource", text)
+            message = f"{key} is in Subnet {interface.spec.subnet}, which does not exist: create it"
+            raise UnusableRecord("InvalidSource", message)
         _require_zone_vpc(key, subnet.spec.vpc, vpc)
         yield from _address_if_ready(interface)
     elif source.vpc_endpoint:
@@ -114,13 +120,17 @@ def _named_source_addresses(objects: Objects, source: RecordSource, vpc: str) ->
 async def _selected_pod_addresses(
     objects: Objects, sources: list[PodSource], vpc: str
 ) -> AsyncGenerator[IPv4Address, None]:
+    """Yield the addresses of the ready Pods in `vpc` that any of `sources` selects."""
     for namespace in dict.fromkeys(source.namespace for source in sources):
+        # A namespace may have thousands of Pods, so `paced` lets other tasks run in between.
         async for interface in paced(objects.inside(NetworkInterface, namespace)):
-            reference = interface.spec.pod_ref
             subnet = objects.get(Subnet, interface.spec.subnet)
-            pod = objects.get(Pod, reference.name, namespace) if subnet and subnet.spec.vpc == vpc else None
-            is_present = pod is not None and pod.metadata.uid == reference.uid and not pod.is_deleted
-            if pod and is_present and pod.is_ready and any(source.selects(pod) for source in sources):
+            if subnet is None or subnet.spec.vpc != vpc:
+                continue
+            pod = objects.get(Pod, interface.spec.pod_ref.name, namespace)
+            if pod is None or pod.metadata.uid != interface.spec.pod_ref.uid:
+                continue  # the interface's Pod is gone, and another may have its name
+            if pod.is_ready and not pod.is_deleted and any(source.selects(pod) for source in sources):
                 for address in _address_if_ready(interface):
                     yield address
 
@@ -134,15 +144,15 @@ def _parse_status_address(key: Key, address: str) -> IPv4Address:
     try:
         return IPv4Address(address)
     except AddressValueError:
-        text = f"status.address of {key} is {address!r}, which is not an IPv4 address: delete {key}"
-        raise UnusableRecord("InvalidAddress", text) from None
+        message = f"status.address of {key} is {address!r}, which is not an IPv4 address: delete {key}"
+        raise UnusableRecord("InvalidAddress", message) from None
 
 
 def _source_not_found_error(key: Key, field: str) -> UnusableRecord:
     return UnusableRecord("SourceNotFound", f"{key} does not exist: create it, or name another in {field}")
 
 
-def _require_zone_vpc(key: Key, found: str, wanted: str) -> None:
-    if found != wanted:
-        text = f"{key} is in Vpc {found}, but the zone is in Vpc {wanted}: name another"
-        raise UnusableRecord("SourceVpcMismatch", text)
+def _require_zone_vpc(source: Key, source_vpc: str, zone_vpc: str) -> None:
+    if source_vpc != zone_vpc:
+        message = f"{source} is in Vpc {source_vpc}, but the zone is in Vpc {zone_vpc}: name another"
+        raise UnusableRecord("SourceVpcMismatch", message)

@@ -52,27 +52,31 @@ octal.
 """
 
 
-def unenforced_part_messages(given: NetworkPolicy) -> Iterator[str]:
+def unenforced_part_messages(policy: NetworkPolicy) -> Iterator[str]:
     """Yield a message if a policy has SCTP ports, which allow nothing, and one if it allows nothing at all,
     as when it is too large.
     """
-    if any(port.protocol == "SCTP" for rule in rules_of(given) for port in rule.ports):
+    if any(port.protocol == "SCTP" for rule in rules_of(policy) for port in rule.ports):
         yield "in a Subnet, a port with protocol SCTP allows nothing (only a rule without ports allows SCTP)"
-    problem = _LazyPolicyBody(given).problem
+    problem = _LazyPolicyBody(policy).problem
     if problem:
         yield problem
 
 
-def policy_of(given: NetworkPolicy) -> Policy:
+def policy_of(policy: NetworkPolicy) -> Policy:
     """Convert a NetworkPolicy. Only `podSelector` and `policyTypes` are converted now, and the rules on first
     use.
     """
-    spec = given.spec
-    directions = frozenset(each for each in Direction if each.title() in spec.directions)
+    spec = policy.spec
+    directions = frozenset(direction for direction in Direction if direction.title() in spec.directions)
 
-    # With an operator of a later Kubernetes, the policy isolates each Pod that it may mean.
-    known = tuple(each for each in selector_of(spec.pod_selector).requirements if each.operator in _OPERATORS)
-    return Policy(given.namespace, given.name, Selector(known), directions, _LazyPolicyBody(given))
+    # A later Kubernetes may add operators. Without such a requirement the selector matches more Pods, so the
+    # policy isolates each Pod that it may mean.
+    requirements = selector_of(spec.pod_selector).requirements
+    known_requirements = tuple(r for r in requirements if r.operator in _OPERATORS)
+    return Policy(
+        policy.namespace, policy.name, Selector(known_requirements), directions, _LazyPolicyBody(policy)
+    )
 
 
 def have_same_spec(one: Policy, other: Policy) -> bool:
@@ -91,20 +95,24 @@ def make_policy_pod(
     ports: Iterable[NamedPort],
     name: str = "",
 ) -> PolicyPod:
-    carried = (each for each in ports if is_carried(each.protocol))
-    named = tuple((PortName(Protocol[each.protocol], each.name), each.port) for each in carried)
-    return PolicyPod(namespace, address, labels, named, name)
+    """Return a Pod as network policies see it. Of its named ports, only those of TCP and UDP are kept."""
+    named_ports = tuple(
+        (PortName(Protocol[port.protocol], port.name), port.port)
+        for port in ports
+        if is_carried(port.protocol)
+    )
+    return PolicyPod(namespace, address, labels, named_ports, name)
 
 
 class _LazyPolicyBody:
-    def __init__(self, given: NetworkPolicy) -> None:
-        self._given = given
-        self.spec = given.spec
-        self._read: dict[Direction, list[Rule]] = {}
+    def __init__(self, policy: NetworkPolicy) -> None:
+        self._policy = policy
+        self.spec = policy.spec
+        self._converted_rules: dict[Direction, list[Rule]] = {}
 
     @cached_property
     def _size(self) -> PolicySize:
-        return size_of(self._given)
+        return size_of(self._policy)
 
     @property
     def size(self) -> int:
@@ -112,99 +120,113 @@ class _LazyPolicyBody:
 
     @cached_property
     def problem(self) -> str:
-        for each in self.spec.pod_selector.match_expressions:
-            if each.operator not in _OPERATORS:
-                return f"in a Subnet it allows nothing, because the operator {each.operator!r} is unknown"
+        """Why the policy allows nothing at all, or "" if it is enforced."""
+        for expression in self.spec.pod_selector.match_expressions:
+            if expression.operator not in _OPERATORS:
+                return (
+                    f"in a Subnet it allows nothing, because the operator {expression.operator!r} is unknown"
+                )
 
-        found = (text for field, text in exceeded_limits(self._size) if field in _HARD_LIMITS)
-        return next((f"in a Subnet it allows nothing, because {text}" for text in found), "")
+        for limit_name, message in exceeded_limits(self._size):
+            if limit_name in _HARD_LIMITS:
+                return f"in a Subnet it allows nothing, because {message}"
+        return ""
 
     def rules(self, direction: Direction) -> Steps[Sequence[Rule]]:
-        if direction not in self._read:
-            spec = self._given.spec
-            given_rules = spec.ingress if direction is Direction.INGRESS else spec.egress
-            if self.problem:
-                given_rules = ()
-            made = []
-            for given in given_rules:
-                rule = yield from _convert_rule(given, self._given.namespace)
+        """Return the converted rules of one direction, without those that match nothing. They are converted
+        on first use. Each bare `yield` lets the caller pause this work.
+        """
+        if direction not in self._converted_rules:
+            written_rules = self.spec.ingress if direction is Direction.INGRESS else self.spec.egress
+            if self.problem:  # fail closed: without rules, the policy allows nothing
+                written_rules = ()
+
+            rules = []
+            for written in written_rules:
+                rule = yield from _convert_rule(written, self._policy.namespace)
                 if rule.peers and (rule.ports.entries or rule.port_names):
-                    made.append(rule)
+                    rules.append(rule)
                 yield
-            self._read[direction] = made
-        return self._read[direction]
+            self._converted_rules[direction] = rules
+        return self._converted_rules[direction]
 
 
-def _convert_rule(given: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
-    peers: list[PeerSelector | Block] = [] if given.peers else [ANYWHERE]
-    for peer in given.peers:
-        found = (
-            _convert_peer_selectors(peer, namespace)
-            if peer.ip_block is None
-            else (yield from _convert_ip_block(peer.ip_block))
-        )
-        if found is not None:
-            peers.append(found)
+def _convert_rule(rule: IngressRule | EgressRule, namespace: str) -> Steps[Rule]:
+    """Convert a rule of a policy in `namespace`. Each bare `yield` lets the caller pause this work."""
+    # In a NetworkPolicy, an empty list of peers or ports allows all of them.
+    peers: list[PeerSelector | Block] = [] if rule.peers else [ANYWHERE]
+    for peer in rule.peers:
+        converted: PeerSelector | Block | None
+        if peer.ip_block is None:
+            converted = _convert_peer_selectors(peer, namespace)
+        else:
+            converted = yield from _convert_ip_block(peer.ip_block)
+        if converted is not None:
+            peers.append(converted)
         yield
-    if not given.ports:
+    if not rule.ports:
         return Rule(tuple(peers), ALL_PORTS)
-    ranges = []
-    names = set()
-    for each in given.ports:
-        if is_carried(each.protocol):
-            protocol = Protocol[each.protocol]
-            port = each.port
-            if isinstance(port, str):
-                names.add(PortName(protocol, port))
+
+    port_ranges = []
+    port_names = set()
+    for entry in rule.ports:
+        if is_carried(entry.protocol):  # a port of another protocol, such as SCTP, allows nothing
+            protocol = Protocol[entry.protocol]
+            if isinstance(entry.port, str):
+                port_names.add(PortName(protocol, entry.port))
+            elif entry.port is None:  # all ports of the protocol
+                port_ranges.append(pack_port_range(protocol))
             else:
-                ranges.append(
-                    pack_port_range(protocol)
-                    if port is None
-                    else pack_port_range(protocol, port, each.end_port or port)
-                )
+                port_ranges.append(pack_port_range(protocol, entry.port, entry.end_port or entry.port))
         yield
-    return Rule(tuple(peers), (yield from make_port_set(ranges)), frozenset(names))
+    ports = yield from make_port_set(port_ranges)
+    return Rule(tuple(peers), ports, frozenset(port_names))
 
 
 def _convert_peer_selectors(peer: PolicyPeer, namespace: str) -> PeerSelector | None:
     """Convert the selectors of a peer. Return None if it has none, and so matches nothing."""
     if peer.namespace_selector is None and peer.pod_selector is None:
         return None
+
+    # Without a namespaceSelector, the peer selects Pods of the policy's own namespace.
     namespaces = namespace if peer.namespace_selector is None else selector_of(peer.namespace_selector)
     return PeerSelector(namespaces, selector_of(peer.pod_selector) if peer.pod_selector else EVERYTHING)
 
 
-def _convert_ip_block(given: IpBlock) -> Steps[Block | None]:
+def _convert_ip_block(ip_block: IpBlock) -> Steps[Block | None]:
     """Convert an ipBlock. Return None if it matches nothing, as it does if `cidr` or an entry of `except` is
-    not an IPv4 CIDR.
+    not an IPv4 CIDR. Each bare `yield` lets the caller pause this work.
     """
-    ranges = []
-    for text in (given.cidr, *given.without):
-        found = range_of(text)
-        if found is None:
+    address_ranges = []
+    for cidr in (ip_block.cidr, *ip_block.without):
+        address_range = range_of(cidr)
+        if address_range is None:
             return None
-        ranges.append(found)
+        address_ranges.append(address_range)
         yield
-    return (yield from make_block(ranges[0], ranges[1:]))
+    whole_range, *excepted_ranges = address_ranges
+    return (yield from make_block(whole_range, excepted_ranges))
 
 
 def range_of(cidr: str) -> tuple[int, int] | None:
     """Return the first and the last address of a CIDR as numbers, or None if the text is not an IPv4 CIDR."""
-    found = _CIDR.fullmatch(cidr)
-    if found is None:
+    match = _CIDR.fullmatch(cidr)
+    if match is None:
         return None
-    *octets, length = map(int, found.groups())
-    if max(octets) > 255 or length > 32:
+    *octets, prefix_length = map(int, match.groups())
+    if max(octets) > 255 or prefix_length > 32:
         return None
     address = int.from_bytes(bytes(octets), "big")
-    hosts = (1 << (32 - length)) - 1
-    return address & ~hosts, address | hosts
+    host_mask = (1 << (32 - prefix_length)) - 1
+    return address & ~host_mask, address | host_mask
 
 
-def selector_of(given: PolicySelector) -> Selector:
+def selector_of(selector: PolicySelector) -> Selector:
     """Convert a selector. Its requirements are sorted, so that selectors that differ only in their order are
     equal.
     """
-    found = {Requirement(key, "In", (value,)) for key, value in given.match_labels.items()}
-    found |= {Requirement(r.key, r.operator, tuple(sorted(r.values))) for r in given.match_expressions}
-    return Selector(tuple(sorted(found)))
+    requirements = {Requirement(key, "In", (value,)) for key, value in selector.match_labels.items()}
+    requirements |= {
+        Requirement(r.key, r.operator, tuple(sorted(r.values))) for r in selector.match_expressions
+    }
+    return Selector(tuple(sorted(requirements)))

@@ -39,20 +39,21 @@ NAMESPACE_POLICIES: Final = list_limits.NAMESPACE_POLICIES
 NAMESPACE_ITEMS: Final = list_limits.NAMESPACE_POLICY_ITEMS
 
 
-def rules_of(given: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
-    return *given.spec.ingress, *given.spec.egress
+def rules_of(policy: NetworkPolicy) -> tuple[IngressRule | EgressRule, ...]:
+    return *policy.spec.ingress, *policy.spec.egress
 
 
-def size_of(given: NetworkPolicy) -> PolicySize:
-    items = _count_selector_items(given.spec.pod_selector)
+def size_of(policy: NetworkPolicy) -> PolicySize:
+    """Count the parts of a NetworkPolicy that the size limits apply to."""
+    items = _count_selector_items(policy.spec.pod_selector)
     exceptions = 0
     selectors = 0
     pairs = 0
-    for rule in rules_of(given):
+    for rule in rules_of(policy):
         peers = len(rule.peers)
         ports = len(rule.ports)
         items += 1 + peers + ports
-        pairs += (peers or 1) * (ports or 1)
+        pairs += (peers or 1) * (ports or 1)  # an empty list means "all", which is one entry
         for peer in rule.peers:
             if peer.ip_block is not None:
                 exceptions += len(peer.ip_block.without)
@@ -68,12 +69,16 @@ def exceeded_limits(size: PolicySize, before: PolicySize | None = None) -> Itera
     """Yield the name of each field of `size` that exceeds its limit, with a message for the user. A field
     that has not grown since `before`, the size of the previous version, is skipped.
     """
-    for field, count, old, most in zip(PolicySize._fields, size, before or PolicySize(), LIMITS, strict=True):
-        if count > max(most, old):
-            yield field, f"it has {count} {UNITS[field]} (at most {most}: split it)"
+    old_size = before or PolicySize()
+    for field, count, old_count, limit in zip(PolicySize._fields, size, old_size, LIMITS, strict=True):
+        if count > limit and count > old_count:
+            yield field, f"it has {count} {UNITS[field]} (at most {limit}: split it)"
 
 
 def _count_selector_items(selector: PolicySelector | None) -> int:
+    """Count a selector's labels, its expressions, and the values of these expressions."""
     if selector is None:
         return 0
-    return len(selector.match_labels) + sum(1 + len(each.values) for each in selector.match_expressions)
+    return len(selector.match_labels) + sum(
+        1 + len(expression.values) for expression in selector.match_expressions
+    )

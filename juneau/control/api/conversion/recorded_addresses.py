@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import IPv4Address
-from itertools import islice
 from typing import Final, NamedTuple
 
 from juneau.control.api import generated_names
@@ -43,6 +42,7 @@ SERVICE_FIELD: Final = "status.services."
 follows the prefix.
 """
 _SERVICE_PREFIX: Final = "service/"
+_MAX_ADDRESS_LENGTH: Final = len("255.255.255.255")
 
 
 class Record(NamedTuple):
@@ -60,13 +60,14 @@ class Record(NamedTuple):
         more.
         """
         return {
-            key.removeprefix(_SERVICE_PREFIX): at
-            for key, at in self.by_holder.items()
-            if key.startswith(_SERVICE_PREFIX)
+            holder.removeprefix(_SERVICE_PREFIX): address
+            for holder, address in self.by_holder.items()
+            if holder.startswith(_SERVICE_PREFIX)
         }
 
 
 def record_of(subnet: Subnet) -> Record:
+    """Return the addresses that a Subnet's annotation records for a restore from a backup."""
     return _parse_record(subnet.metadata.annotation(ALLOCATED))
 
 
@@ -77,8 +78,14 @@ def have_same_services(text: str, other_text: str) -> bool:
 
 @lru_cache(64)
 def _parse_record(text: str) -> Record:
-    entries = (entry.partition("=") for entry in text.split(",", MOST_RECORDED)[:MOST_RECORDED])
-    by_holder = {holder: address for holder, _, address in entries if 0 < len(address) <= 15}
+    """Parse an annotation of the form `HOLDER=ADDRESS,…`. Users may edit it, so skip invalid entries, and
+    those beyond `MOST_RECORDED`.
+    """
+    by_holder = {}
+    for entry in text.split(",", MOST_RECORDED)[:MOST_RECORDED]:
+        holder, _, address = entry.partition("=")
+        if 0 < len(address) <= _MAX_ADDRESS_LENGTH:
+            by_holder[holder] = address
     return Record(by_holder, frozenset(by_holder.values()))
 
 
@@ -99,9 +106,11 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
     """
     key = claim.spec.resource_ref.key
     attribute = claim.spec.attribute
-    match objects.at(key) if key.kind in BY_KIND else None:
+    if key.kind not in BY_KIND:
+        return ""
+    match objects.at(key):
         case VpcEndpoint() as endpoint if attribute == "status.address":
-            return endpoint.status.address or endpoint.metadata.annotation(ALLOCATED)[:15]
+            return endpoint.status.address or endpoint.metadata.annotation(ALLOCATED)[:_MAX_ADDRESS_LENGTH]
         case NetworkInterface(status=status) if status.address:
             return status.address
         case NetworkInterface(spec=spec):
@@ -110,7 +119,8 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
                 return ""
             pod = objects.get(Pod, spec.pod_ref.name, key.namespace)
             if pod is not None and pod.metadata.uid == spec.pod_ref.uid and has_address_in(pod, subnet):
-                return pod.status.pod_ip  # its interface was deleted, or is not in a snapshot of etcd
+                # The Pod still runs, but its earlier interface was deleted, or is not in a snapshot of etcd.
+                return pod.status.pod_ip
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
         case Subnet() as subnet if attribute.startswith(SERVICE_FIELD):
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
@@ -131,11 +141,18 @@ def _pool_owner_name(pool: AllocationPool, pool_name: Callable[[str], str]) -> s
     A restored pool has no owner reference until it is adopted, so then the result is derived from the pool's
     name.
     """
-    name = next((owner.name for owner in pool.owners), pool.name.removeprefix(pool_name("")))
+    if pool.owners:
+        name = pool.owners[0].name
+    else:
+        pool_name_prefix = pool_name("")
+        name = pool.name.removeprefix(pool_name_prefix)
     return name if pool.name == pool_name(name) else ""
 
 
 def subnet_of(objects: Objects, pool: AllocationPool) -> Subnet | None:
+    """Return the Subnet whose addresses this pool has, or None if it is another pool or the Subnet is
+    missing.
+    """
     return objects.get(Subnet, _pool_owner_name(pool, generated_names.subnet_pool))
 
 
@@ -154,24 +171,21 @@ def is_reserved(objects: Objects, pool: AllocationPool, address: str) -> bool:
     return bool(objects.endpoints_at(_pool_owner_name(pool, generated_names.endpoint_pool), address))
 
 
-def entry_to_record(changed: Resource) -> tuple[str, str, str] | None:
-    """Return the Subnet's name, the holder's name in the annotation, and the address, if `changed` is the
-    NetworkInterface of a StatefulSet's Pod or the claim of a service. Return None for other objects, and for
-    one without an address.
+def entry_to_record(resource: Resource) -> tuple[str, str, str] | None:
+    """Return (Subnet name, holder name, address) if the object has an address that its Subnet must record
+    for a restore, and otherwise None.
+
+    Such an object is the NetworkInterface of a StatefulSet's Pod, or the claim of a virtual service.
     """
-    match changed:
-        case NetworkInterface(status=status) if status.address and any(
-            owner.kind == "StatefulSet" for owner in changed.owners
-        ):
-            return changed.spec.subnet, _holder_name(changed.key, ""), status.address
-        case AllocationClaim(spec=spec, status=claimed) if (
-            claimed.value.ip and spec.resource_ref.kind == "Subnet"
-        ):
-            return (
-                spec.resource_ref.name,
-                _holder_name(spec.resource_ref.key, spec.attribute),
-                claimed.value.ip,
-            )
+    if isinstance(resource, NetworkInterface):
+        address = resource.status.address
+        if address and any(owner.kind == "StatefulSet" for owner in resource.owners):
+            return resource.spec.subnet, _holder_name(resource.key, attribute=""), address
+    elif isinstance(resource, AllocationClaim):
+        address = resource.status.value.ip
+        user = resource.spec.resource_ref
+        if address and user.kind == "Subnet":  # a Subnet claims addresses for its virtual services
+            return user.name, _holder_name(user.key, resource.spec.attribute), address
     return None
 
 
@@ -183,18 +197,22 @@ def updated_annotation(objects: Objects, subnet: Subnet) -> tuple[str, int]:
     be restored later than the Subnet.
     """
     users = (*objects.owned(subnet.metadata.uid), *objects.referring(NetworkInterface, subnet))
-    present = {holder: address for _, holder, address in filter(None, map(entry_to_record, users))}
-    old = record_of(subnet).by_holder
-    # Holders that have left come first, so that they are the ones to be dropped.
-    merged = {holder: old[holder] for holder in old if holder not in present}
-    merged |= {holder: present[holder] for holder in old if holder in present}
-    added = ((holder, address) for holder, address in present.items() if holder not in old)
-    room = MOST_RECORDED - len(old.keys() & present.keys())
-    merged |= dict(islice(added, room))
-    kept = dict(list(merged.items())[-MOST_RECORDED:])
-    written = old if kept == old else kept  # a new order alone is not worth an update
-    text = ",".join(f"{holder}={address}" for holder, address in written.items())
-    return text, len(present.keys() - kept.keys())
+    entries = filter(None, map(entry_to_record, users))
+    current = {holder: address for _, holder, address in entries}
+    recorded = record_of(subnet).by_holder
+
+    # Order the holders: those that have left, those that are recorded and still exist, and new ones.
+    departed = [(holder, recorded[holder]) for holder in recorded if holder not in current]
+    remaining = [(holder, current[holder]) for holder in recorded if holder in current]
+    added = [(holder, address) for holder, address in current.items() if holder not in recorded]
+
+    # Keep the end of that list. So a new holder displaces one that has left, but never one that still exists.
+    room_for_added = MOST_RECORDED - len(remaining)
+    kept = dict((departed + remaining + added[:room_for_added])[-MOST_RECORDED:])
+
+    to_write = recorded if kept == recorded else kept  # a new order alone is not worth an update
+    text = ",".join(f"{holder}={address}" for holder, address in to_write.items())
+    return text, len(current.keys() - kept.keys())
 
 
 def annotations_without_records(resource: Resource) -> dict[str, str]:
@@ -204,13 +222,15 @@ def annotations_without_records(resource: Resource) -> dict[str, str]:
 
 
 def only_record_differs(old: Resource | None, new: Resource | None) -> bool:
+    """Return whether two versions of a Subnet differ only in the addresses that it records for a restore."""
     if not isinstance(old, Subnet) or not isinstance(new, Subnet):
         return False
-    one = old.metadata
-    other = new.metadata
     return (
-        one.annotations != other.annotations
+        old.metadata.annotations != new.metadata.annotations
         and annotations_without_records(old) == annotations_without_records(new)
-        and (one.uid, one.labels, one.generation) == (other.uid, other.labels, other.generation)
-        and (old.is_deleted, old.status) == (new.is_deleted, new.status)
+        and old.metadata.uid == new.metadata.uid
+        and old.metadata.labels == new.metadata.labels
+        and old.metadata.generation == new.metadata.generation  # so the spec is the same
+        and old.is_deleted == new.is_deleted
+        and old.status == new.status
     )

@@ -36,6 +36,9 @@ _KEY: Final = re.compile("[0-9a-z-]{1,64}")
 
 
 def key_of(vpc: Vpc) -> str:
+    """Return the key under which services store the Vpc's data. This is the Vpc's first uid: after a restore
+    from a backup, only the annotation still has it.
+    """
     return recorded_key(vpc) or vpc.metadata.uid
 
 
@@ -52,6 +55,9 @@ def annotation_of(vpc: Vpc) -> dict[str, str]:
     return {RECORD: _annotation_value(vpc.name, key_of(vpc))}
 
 
-def _annotation_value(name: str, key: str) -> str:
-    checksum = blake2b(f"{name}={key}".encode(), digest_size=8).hexdigest()
+def _annotation_value(vpc_name: str, key: str) -> str:
+    """Return `KEY.CHECKSUM`. The checksum covers the Vpc's name, so the value is invalid on a copy of the Vpc
+    under another name.
+    """
+    checksum = blake2b(f"{vpc_name}={key}".encode(), digest_size=8).hexdigest()
     return f"{key}.{checksum}"

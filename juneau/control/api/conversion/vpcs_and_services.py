@@ -14,6 +14,7 @@ from juneau.model.policy import is_carried
 
 
 def vpc_of(vpc: res.Vpc) -> Vpc | None:
+    """Convert a Vpc resource to the model that nodes use. Return None until its id is allocated."""
     if not vpc.status.vpc_id:
         return None
     spec = vpc.spec
@@ -44,11 +45,12 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
 
 
 def service_of(service: res.Service) -> Service | None:
-    if (
-        not service.has_cluster_ip
-        and service.spec.type != "ExternalName"
-        and service.spec.cluster_ip != "None"
-    ):
+    """Convert a Service resource to the model that nodes use. Return None if it lacks an IPv4 ClusterIP that
+    it needs.
+    """
+    is_headless = service.spec.cluster_ip == "None"
+    needs_cluster_ip = service.spec.type != "ExternalName" and not is_headless
+    if needs_cluster_ip and not service.has_cluster_ip:
         return None  # the API server has not allocated a ClusterIP yet, or it is IPv6
     return Service(
         namespace=service.namespace,
@@ -56,9 +58,9 @@ def service_of(service: res.Service) -> Service | None:
         vpc=service.vpc,
         cluster_ip=IPv4Address(service.spec.cluster_ip) if service.has_cluster_ip else None,
         ports=tuple(
-            ServicePort(p.name, p.port, Protocol[p.protocol], p.target_port or p.port)
-            for p in service.spec.ports
-            if is_carried(p.protocol)
+            ServicePort(port.name, port.port, Protocol[port.protocol], port.target_port or port.port)
+            for port in service.spec.ports
+            if is_carried(port.protocol)
         ),
         external_name=service.spec.external_name if service.spec.type == "ExternalName" else "",
         selector=service.spec.selector,

@@ -10,7 +10,7 @@ import inspect
 import sys
 from collections.abc import Mapping
 from functools import cache
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from typing import Any, Final
 
 import yaml
@@ -49,9 +49,11 @@ def crd(kind: type[CustomResource]) -> dict[str, Any]:
         "additionalPrinterColumns": [_printer_column(column) for column in kind.columns],
         "schema": {"openAPIV3Schema": _without_empty_properties(structure)},
     }
-    fields = [name for name in ("vpc", "nodeName") if name in structure["properties"]["spec"]["properties"]]
-    if fields:
-        version["selectableFields"] = [{"jsonPath": f".spec.{name}"} for name in fields]
+    selectable_fields = [
+        name for name in ("vpc", "nodeName") if name in structure["properties"]["spec"]["properties"]
+    ]
+    if selectable_fields:
+        version["selectableFields"] = [{"jsonPath": f".spec.{name}"} for name in selectable_fields]
     singular = kind.__name__.lower()
     names = {"kind": kind.__name__, "plural": kind.plural, "singular": singular, "categories": ["juneau"]}
     if kind.short_names:
@@ -86,8 +88,9 @@ def settings_schema(model: type[ServiceSettings]) -> dict[str, Any]:
 
 
 def _inlined_schema(model: type[BaseModel], generator: type[GenerateJsonSchema]) -> dict[str, Any]:
-    found = model.model_json_schema(schema_generator=generator)
-    structure: dict[str, Any] = _inline_references(found, found.pop("$defs", {}))
+    """Return the JSON schema of a model, with each `$ref` replaced by its definition."""
+    with_references = model.model_json_schema(schema_generator=generator)
+    structure: dict[str, Any] = _inline_references(with_references, with_references.pop("$defs", {}))
     return structure
 
 
@@ -103,8 +106,11 @@ def _without_empty_properties(part: Any) -> Any:
 
 
 def _printer_column(column: Column) -> dict[str, Any]:
-    found = {"name": column.title, "type": column.type, "jsonPath": column.path}
-    return found | {"priority": 1} if column.wide else found
+    """Return the entry of a CRD's `additionalPrinterColumns` for a column."""
+    entry: dict[str, Any] = {"name": column.title, "type": column.type, "jsonPath": column.path}
+    if column.wide:
+        entry["priority"] = 1  # kubectl then shows the column only with `-o wide`
+    return entry
 
 
 class _Structural(GenerateJsonSchema):
@@ -113,17 +119,22 @@ class _Structural(GenerateJsonSchema):
     """
 
     def model_schema(self, schema: core_schema.ModelSchema) -> dict[str, Any]:
+        """Return the schema of a model, in which each field is described by its docstring."""
         model = schema["cls"]
-        found = super().model_schema(schema)
+        json_schema = super().model_schema(schema)
         for name, field in model.model_fields.items():
-            part = found["properties"][field.alias or name]
+            field_schema = json_schema["properties"][field.alias or name]
             # CelRules have put these descriptions on the field and on its items.
-            of_field = part.pop("description", "")
-            of_items = part.get("items", {}).pop("description", "")
-            part["description"] = " ".join(filter(None, (_field_docstring(model, name), of_field, of_items)))
-        if "description" in found:
-            found["description"] = _one_line(found["description"])
-        return {key: value for key, value in found.items() if key not in ("title", "additionalProperties")}
+            field_note = field_schema.pop("description", "")
+            items_note = field_schema.get("items", {}).pop("description", "")
+            field_schema["description"] = " ".join(
+                filter(None, (_field_docstring(model, name), field_note, items_note))
+            )
+        if "description" in json_schema:
+            json_schema["description"] = _one_line(json_schema["description"])
+        return {
+            key: value for key, value in json_schema.items() if key not in ("title", "additionalProperties")
+        }
 
     def field_title_should_be_set(self, schema: Any) -> bool:
         return False
@@ -139,9 +150,9 @@ class _Structural(GenerateJsonSchema):
         """Describe a field that has a default. A default that is empty, 0 or false is left out, because `get
         -o yaml` would show it in every object.
         """
-        found = self.generate_inner(schema["schema"])
+        json_schema = self.generate_inner(schema["schema"])
         default = schema.get("default")
-        return found | {"default": default} if default else found
+        return json_schema | {"default": default} if default else json_schema
 
 
 class _Described(_Structural):
@@ -154,11 +165,12 @@ class _Described(_Structural):
 def _inline_references(part: Any, definitions: Mapping[str, Any]) -> Any:
     """Replace each `$ref` by what it refers to."""
     if isinstance(part, list):
-        return [_inline_references(each, definitions) for each in part]
+        return [_inline_references(item, definitions) for item in part]
     if not isinstance(part, dict):
         return part
     reference = part.get("$ref")
     if reference:
+        # A reference has the form `#/$defs/NAME`. Keys beside it take precedence over the definition's.
         definition = definitions[reference.rpartition("/")[2]]
         part = part | {key: value for key, value in definition.items() if key not in part}
     return {key: _inline_references(value, definitions) for key, value in part.items() if key != "$ref"}
@@ -168,27 +180,33 @@ def _field_docstring(model: type[Any], field: str) -> str:
     """Return the docstring of a field of `model`, which may be inherited from a base class, or "" if it has
     none.
     """
-    classes = takewhile(lambda each: each is not BaseModel, model.__mro__)
-    texts = (_field_docstrings_in(each.__module__).get((each.__name__, field)) for each in classes)
-    return next(filter(None, texts), "")
+    for cls in model.__mro__:
+        if cls is BaseModel:
+            break
+        docstring = _field_docstrings_in(cls.__module__).get((cls.__name__, field))
+        if docstring:
+            return docstring
+    return ""
 
 
 @cache
 def _field_docstrings_in(module: str) -> dict[tuple[str, str], str]:
     """Return the docstring of each field in a module, by the name of its class and its own name."""
     try:
-        source = ast.parse(inspect.getsource(sys.modules[module]))
+        tree = ast.parse(inspect.getsource(sys.modules[module]))
     except OSError:  # a third-party package without its source
         return {}
-    found = {}
-    for part in ast.walk(source):
-        if not isinstance(part, ast.ClassDef):
+    docstrings = {}
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.ClassDef):
             continue
-        for lines in pairwise(part.body):
-            match lines:
+
+        # A field's docstring is a string that directly follows its annotated assignment.
+        for statements in pairwise(node.body):
+            match statements:
                 case ast.AnnAssign(target=ast.Name(id=field)), ast.Expr(value=ast.Constant(value=str(text))):
-                    found[part.name, field] = _one_line(text)
-    return found
+                    docstrings[node.name, field] = _one_line(text)
+    return docstrings
 
 
 def _one_line(text: str) -> str:

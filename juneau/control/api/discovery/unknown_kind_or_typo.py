@@ -43,10 +43,9 @@ def diagnose_unknown_kind(version: object, kind: object) -> tuple[str, str] | No
     """
     if not kind or not version:
         return f"no {'kind' if not kind else 'apiVersion'}", "every resource needs apiVersion and kind"
-    group, _, number = str(version).rpartition("/")
-    if _VERSION.fullmatch(number) and (
-        kind in _UNREAD_KINDS_BY_GROUP.get(group, "").split() or _is_third_party_group(group)
-    ):
+    group, _, group_version = str(version).rpartition("/")
+    is_kind_of_kubernetes = kind in _UNREAD_KINDS_BY_GROUP.get(group, "").split()
+    if _VERSION.fullmatch(group_version) and (is_kind_of_kubernetes or _is_third_party_group(group)):
         return None
     if "juneau" in group and kind in ("SecurityGroup", "NetworkACL"):
         return f"{kind} is not supported", "use a NetworkPolicy or a ClusterNetworkPolicy"
@@ -55,16 +54,25 @@ def diagnose_unknown_kind(version: object, kind: object) -> tuple[str, str] | No
 
 def _diagnose_typo(version: object, group: str, kind: object) -> tuple[str, str]:
     """Return a cause and a hint that suggests the right apiVersion, or else a similar kind."""
-    right = [v for v, k in READ if k == kind]
-    if right:
-        return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right[0]}"
-    groups = [name for name, kinds in _UNREAD_KINDS_BY_GROUP.items() if kind in kinds.split()]
-    if groups:
-        wanted = f"{groups[-1]}/v1".removeprefix("/")
-        return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {wanted}"
-    near = [k for v, k in READ if v == version or (v == API_VERSION and "juneau" in group)]
-    known = [*near, *_UNREAD_KINDS_BY_GROUP.get(group, "").split()] or [k for _, k in READ]
-    return f"unknown kind {kind} of {version}", did_you_mean(str(kind).capitalize(), known)
+    # The kind exists, but with another apiVersion.
+    right_versions = [read_version for read_version, read_kind in READ if read_kind == kind]
+    if right_versions:
+        return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right_versions[0]}"
+    right_groups = [name for name, kinds in _UNREAD_KINDS_BY_GROUP.items() if kind in kinds.split()]
+    if right_groups:
+        right_version = f"{right_groups[-1]}/v1".removeprefix("/")  # the core group has no name
+        return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right_version}"
+
+    # The kind is misspelt. Suggest one of the same group or, if the group is unknown, any that juneau reads.
+    candidates = [
+        read_kind
+        for read_version, read_kind in READ
+        if read_version == version or (read_version == API_VERSION and "juneau" in group)
+    ]
+    candidates += _UNREAD_KINDS_BY_GROUP.get(group, "").split()
+    if not candidates:
+        candidates = [read_kind for _, read_kind in READ]
+    return f"unknown kind {kind} of {version}", did_you_mean(str(kind).capitalize(), candidates)
 
 
 def _is_third_party_group(group: str) -> bool:

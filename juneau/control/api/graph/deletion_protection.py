@@ -57,21 +57,21 @@ def blocking_users(objects: Objects, target: Resource) -> Iterator[tuple[Referen
 def find_blocking_user(objects: Objects, deleted: Resource) -> tuple[Reference, Resource] | None:
     """Return an object that still uses `deleted`, preceded by the reference through which it does. Return
     None if there is none, so that the finalizer may be removed.
-
-    A RouteTable with Argo CD's sync option `PruneLast=true` does not count, because Argo CD prunes it only
-    after its Vpc is gone. Without Subnets, it routes nothing.
     """
     for reference, user in blocking_users(objects, deleted):
-        is_last = "PruneLast=true" in user.metadata.annotations.get(_ARGO_OPTIONS, "")
-        if not (isinstance(user, RouteTable) and is_last):
-            return reference, user
+        is_pruned_last = "PruneLast=true" in user.metadata.annotations.get(_ARGO_OPTIONS, "")
+        if isinstance(user, RouteTable) and is_pruned_last:
+            # Argo CD prunes this table only after its Vpc is gone, so the Vpc must not wait for the table.
+            # Without Subnets, the table routes nothing.
+            continue
+        return reference, user
     return None
 
 
 def helm_release(resource: Resource) -> tuple[str, ...]:
     """Return the name and namespace of the object's Helm release, or () if it has none."""
-    found = tuple(resource.metadata.annotations.get(key, "") for key in _HELM_RELEASE)
-    return found if all(found) else ()
+    name_and_namespace = tuple(resource.metadata.annotations.get(key, "") for key in _HELM_RELEASE)
+    return name_and_namespace if all(name_and_namespace) else ()
 
 
 def is_from_git(resource: Resource) -> bool:
@@ -81,21 +81,30 @@ def is_from_git(resource: Resource) -> bool:
     """
     if any(key in resource.metadata.labels for key in (*_FLUX_LABELS, _ARGO_LABEL)):
         return True
-    tracked = resource.metadata.annotations.get(_ARGO_ID, "")
-    return f":{GROUP}/{resource.kind}:" in tracked and tracked.endswith(f"/{resource.name}")
+    tracking_id = resource.metadata.annotations.get(_ARGO_ID, "")
+    return f":{GROUP}/{resource.kind}:" in tracking_id and tracking_id.endswith(f"/{resource.name}")
 
 
 def opts_out_of_pruning(resource: Resource) -> bool:
     """Return whether the object tells Argo CD, Flux or Helm not to delete it."""
     annotations = resource.metadata.annotations
-    options = {each.strip().lower() for each in annotations.get(_ARGO_OPTIONS, "").split(",")}
-    if options & _ARGO_KEEPS or annotations.get(_HELM_POLICY, "").strip().lower() == "keep":
+    argo_options = {option.strip().lower() for option in annotations.get(_ARGO_OPTIONS, "").split(",")}
+    if argo_options & _ARGO_KEEPS:
         return True
-    values = (each.get(key, "") for each in (annotations, resource.metadata.labels) for key in _FLUX_KEEPS)
-    return any(value.lower() == "disabled" for value in values)
+    if annotations.get(_HELM_POLICY, "").strip().lower() == "keep":
+        return True
+
+    # Flux reads its keys from both the annotations and the labels.
+    for mapping in (annotations, resource.metadata.labels):
+        if any(mapping.get(key, "").lower() == "disabled" for key in _FLUX_KEEPS):
+            return True
+    return False
 
 
 def may_be_deleted_in_use(resource: Resource) -> bool:
+    """Return whether Argo CD, Flux or Helm manages the object. These tools delete objects in an order of
+    their own, so admission may let them delete one that is still in use.
+    """
     return is_from_git(resource) or bool(helm_release(resource))
 
 
@@ -108,14 +117,18 @@ def live_root_owner(objects: Objects, resource: Resource) -> Resource | None:
     for _ in range(_MAX_OWNER_DEPTH):
         if resource.is_deleted:
             return None
-        owner = next((o for o in resource.owners if o.controller), None)
-        if owner is None or owner.kind not in BY_KIND:
+        reference = next((o for o in resource.owners if o.controller), None)
+        if reference is None or reference.kind not in BY_KIND:
             return resource
+
+        # A claim has no namespace, but the object that it is made for may have one.
         namespace = resource.namespace
         if isinstance(resource, AllocationClaim):
             namespace = resource.spec.resource_ref.namespace
-        found = objects.at(Key(owner.kind, owner.name, namespace if is_namespaced(owner.kind) else ""))
-        if found is None or found.metadata.uid != owner.uid:
+        stored_owner = objects.at(
+            Key(reference.kind, reference.name, namespace if is_namespaced(reference.kind) else "")
+        )
+        if stored_owner is None or stored_owner.metadata.uid != reference.uid:
             return None
-        resource = found
+        resource = stored_owner
     return resource

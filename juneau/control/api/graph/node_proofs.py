@@ -19,10 +19,14 @@ _KNOWS_PROOFS: Final = f"{ANNOTATION}node-proofs"
 
 
 def has_juneau(objects: Objects, node: Node) -> bool:
+    """Return whether juneau's daemon has become ready on the node, so that Pods of Subnets may
+    start there.
+    """
     if node.has_proof:
         return True
 
-    # Until an upgrade has replaced a daemon that writes no proof, its label must do.
+    # Daemons of releases before 0.7.0 write no proof into their Node. Until an upgrade has replaced such a
+    # daemon, the Node's label is the only evidence.
     if node.metadata.labels.get(NODE_READY) != "true":
         return False
     return any(_predates_proofs(pod) and pod.status.phase == "Running" for pod in daemons_on(objects, node))
@@ -49,4 +53,5 @@ def has_earlier_webhook(objects: Objects) -> bool:
 
 
 def _predates_proofs(pod: Pod) -> bool:
+    """Return whether one of juneau's own Pods is of a release before 0.7.0, which lacks this label."""
     return _KNOWS_PROOFS not in pod.metadata.labels

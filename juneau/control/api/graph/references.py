@@ -43,10 +43,16 @@ in use lists only the first few users.
 
 REFERENCES: Final = tuple(
     Reference(
-        kind, each.field, res.BY_KIND[each.target], each.names, each.effect, each.required, each.reported
+        kind,
+        declared.field,
+        res.BY_KIND[declared.target],
+        declared.names,
+        declared.effect,
+        declared.required,
+        declared.reported,
     )
     for kind in dict.fromkeys((*_FIRST, *res.ALL))
-    for each in kind.registration.references
+    for declared in kind.registration.references
 )
 
 PROTECTED: Final = frozenset(r.target for r in REFERENCES if r.effect == "refuse")
@@ -67,6 +73,6 @@ def referenced_keys(resource: Resource) -> Iterator[tuple[Reference, Key]]:
         for name in reference.names(resource):
             if isinstance(name, Key):
                 yield reference, name
-            elif name:
+            elif name:  # an optional field that is not set gives ""
                 namespace = resource.namespace if reference.target.namespaced else ""
                 yield reference, Key(reference.target.__name__, name, namespace)

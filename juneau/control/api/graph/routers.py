@@ -16,14 +16,17 @@ def is_only_for_routes(objects: Objects, service: Service) -> bool:
 
 
 def has_too_many_endpoints(objects: Objects, service: Service) -> bool:
+    """Return whether a router's Service has more than `MAX_ROUTER_ENDPOINTS` slices or endpoints."""
     slices = _ipv4_slices(objects, service)
     if len(slices) > MAX_ROUTER_ENDPOINTS:
         return True
-    return sum(len(each.endpoints or ()) for each in slices) > MAX_ROUTER_ENDPOINTS
+    return sum(len(endpoint_slice.endpoints or ()) for endpoint_slice in slices) > MAX_ROUTER_ENDPOINTS
 
 
 def active_pod(objects: Objects, service: Service) -> Key | None:
-    """Return the Pod that gets the packets of routes which name the Service, or None if they are dropped."""
+    """Return the Pod that gets the packets of the routes which name this Service as their router. Return None
+    if there is no such Pod, so that the packets are dropped.
+    """
     if has_too_many_endpoints(objects, service):
         return None
 
@@ -40,17 +43,19 @@ def active_pod(objects: Objects, service: Service) -> Key | None:
 
 def _pod_endpoints_in_vpc(objects: Objects, service: Service) -> Iterator[tuple[Endpoint, str, IPv4Address]]:
     """Yield the endpoints that are Pods of the Service's namespace and Vpc, with name and address."""
-    for endpoint in (each for found in _ipv4_slices(objects, service) for each in found.endpoints or ()):
-        target = endpoint.target_ref
-        if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
-            continue
-        try:
-            address = IPv4Address(endpoint.addresses[0])
-        except (IndexError, ValueError):
-            continue
-        ranges = objects.ranges.overlapping(Key("Vpc", service.vpc), IPv4Network(address))
-        if any(not each.is_pool for each in ranges):
-            yield endpoint, target.name, address
+    for endpoint_slice in _ipv4_slices(objects, service):
+        for endpoint in endpoint_slice.endpoints or ():
+            target = endpoint.target_ref
+            if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
+                continue
+            try:
+                address = IPv4Address(endpoint.addresses[0])
+            except (IndexError, ValueError):  # users can write EndpointSlices
+                continue
+            containing_cidrs = objects.ranges.overlapping(Key("Vpc", service.vpc), IPv4Network(address))
+            is_in_subnet = any(not owned.is_pool for owned in containing_cidrs)
+            if is_in_subnet:
+                yield endpoint, target.name, address
 
 
 def _ipv4_slices(objects: Objects, service: Service) -> list[EndpointSlice]:

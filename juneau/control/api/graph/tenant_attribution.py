@@ -24,15 +24,22 @@ def tenant_of(objects: Objects, key: Key) -> Key:
     `default` is a tenant of its own.
     """
     namespace = key.name if key.kind == "Namespace" else key.namespace
-    found = _find_vpc_or_gateway(objects, key)
-    if found is None and namespace:
-        found = _find_vpc_or_gateway(objects, Key("Namespace", namespace))
-    if namespace and found in (None, Key("Vpc", DEFAULT_VPC)):
+    tenant = _find_vpc_or_gateway(objects, key)
+
+    # An object that leads to no Vpc belongs to the Vpc of its namespace.
+    if tenant is None and namespace:
+        tenant = _find_vpc_or_gateway(objects, Key("Namespace", namespace))
+
+    # All ordinary workloads share Vpc `default`, so there each namespace is charged separately.
+    if namespace and tenant in (None, Key("Vpc", DEFAULT_VPC)):
         return Key("Namespace", namespace)
-    return found or CLUSTER
+    return tenant or CLUSTER
 
 
 def _find_vpc_or_gateway(objects: Objects, key: Key) -> Key | None:
+    """Follow the chain of parents from `key` up to a Vpc or TransitGateway, and return its key. Return None
+    if the chain ends elsewhere or is too long.
+    """
     for _ in range(_MAX_DEPTH):
         if key.kind in ("Vpc", "TransitGateway"):
             return key
@@ -47,24 +54,31 @@ def _find_vpc_or_gateway(objects: Objects, key: Key) -> Key | None:
 
 
 def _parent_key(resource: Resource) -> Key | None:
+    """Return the key of the next object on the way from `resource` to its tenant, or None if there
+    is none.
+    """
     match resource:
         case res.Pod() | res.Namespace():
             return Key("Subnet", resource.subnet)
         case res.NetworkInterface() | res.NetworkEndpoint():
             return Key("Subnet", resource.spec.subnet)
         case res.Service():
-            return None if resource.awaited_subnet else Key("Vpc", resource.vpc)
+            if resource.awaited_subnet:  # its Vpc is unknown until that Subnet exists
+                return None
+            return Key("Vpc", resource.vpc)
         case res.EndpointSlice():
             return Key("Service", resource.service, resource.namespace)
         case res.AllocationClaim():
             user = resource.spec.resource_ref
             return Key(user.kind, user.name, user.namespace)
+
+    # For other kinds, try `spec.vpc`, then the first required reference, and then the owner.
     vpc = getattr(getattr(resource, "spec", None), "vpc", "")
     if vpc:
         return Key("Vpc", vpc)
-    required = next((key for reference, key in referenced_keys(resource) if reference.required), None)
-    if required:
-        return required
+    required_target = next((key for reference, key in referenced_keys(resource) if reference.required), None)
+    if required_target:
+        return required_target
     owner = next(iter(resource.owners), None)
     if owner is None or not isinstance(resource, res.CustomResource):
         return None

@@ -16,9 +16,9 @@ def peer_vpcs(objects: Objects, vpc: str) -> set[str]:
 def connection_keys(objects: Objects, vpc: str) -> list[Key]:
     """Return the keys of the VpcPeerings and TransitGatewayAttachments of `vpc`."""
     key = Key("Vpc", vpc)
-    return [
-        found.key for kind in (VpcPeering, TransitGatewayAttachment) for found in objects.referring(kind, key)
-    ]
+    peerings = objects.referring(VpcPeering, key)
+    attachments = objects.referring(TransitGatewayAttachment, key)
+    return [connection.key for connection in (*peerings, *attachments)]
 
 
 def connected_places(objects: Objects, vpc: str) -> list[Key]:
@@ -27,12 +27,11 @@ def connected_places(objects: Objects, vpc: str) -> list[Key]:
     The CIDRs that `Objects.ranges` indexes under these keys must not overlap a new CIDR of `vpc`.
     """
     key = Key("Vpc", vpc)
-    tables = (attachment.tables for attachment in objects.referring(TransitGatewayAttachment, key))
-    return [
-        key,
-        *(Key("Vpc", peer) for peer in sorted(peer_vpcs(objects, vpc))),
-        *sorted(set().union(*tables)),
-    ]
+    peers = [Key("Vpc", peer) for peer in sorted(peer_vpcs(objects, vpc))]
+    transit_tables: set[Key] = set()
+    for attachment in objects.referring(TransitGatewayAttachment, key):
+        transit_tables |= attachment.tables
+    return [key, *peers, *sorted(transit_tables)]
 
 
 def vpcs_at(objects: Objects, place: Key) -> Iterator[str]:

@@ -31,10 +31,10 @@ def availability_condition(owner: Subnet | Vpc, usage: AddressUsage) -> Conditio
         reason = "Exhausted"
         amount = "all"
     if isinstance(owner, Subnet):
-        text = f"{amount} addresses are in use: delete Pods, or use another Subnet"
+        message = f"{amount} addresses are in use: delete Pods, or use another Subnet"
     else:
-        text = f"{amount} addresses of spec.endpointPool are in use: add a CIDR to it"
-    return Condition(type=ADDRESSES_AVAILABLE, status="False", reason=reason, message=text)
+        message = f"{amount} addresses of spec.endpointPool are in use: add a CIDR to it"
+    return Condition(type=ADDRESSES_AVAILABLE, status="False", reason=reason, message=message)
 
 
 def differs_much(shown: AddressUsage | None, actual: AddressUsage | None) -> bool:
@@ -54,9 +54,12 @@ def only_usage_differs(old: Resource | None, new: Resource | None) -> bool:
         return False
     if old.status.addresses == new.status.addresses:
         return False
+
+    # Undo the change of the usage, and the new resourceVersion that comes with it. Then compare the rest.
     status = new.status.model_copy(update={"addresses": old.status.addresses})
     metadata = new.metadata.model_copy(update={"resource_version": old.metadata.resource_version})
-    return all(
-        dict(one) == dict(other)
-        for one, other in ((status, old.status), (metadata, old.metadata), (new.spec, old.spec))
+    return (
+        dict(status) == dict(old.status)
+        and dict(metadata) == dict(old.metadata)
+        and dict(new.spec) == dict(old.spec)
     )

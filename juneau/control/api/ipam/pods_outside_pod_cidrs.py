@@ -42,4 +42,4 @@ def address_outside(pod: Pod, ranges: Iterable[IPv4Network]) -> IPv4Address | No
         address = IPv4Address(pod.status.pod_ip)
     except ValueError:  # none yet, or IPv6
         return None
-    return None if any(address in each for each in ranges) else address
+    return None if any(address in cidr for cidr in ranges) else address

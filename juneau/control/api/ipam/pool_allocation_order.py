@@ -33,13 +33,18 @@ class PoolValues:
     @property
     def capacity(self) -> int:
         """The number of values that the pool can hand out in total, including those in use."""
-        return len(self) - sum(any(a <= value <= b for a, b in self._ranges) for value in self._excluded)
+        excluded_count = 0
+        for number in self._excluded:
+            if any(first <= number <= last for first, last in self._ranges):
+                excluded_count += 1
+        return len(self) - excluded_count
 
     def at(self, position: int) -> AllocationValue | None:
+        """Return the value at a position, counted across all ranges, or None if that value is excluded."""
         for first, last in self._ranges:
             if position <= last - first:
                 value = first + position
-                return None if value in self._excluded else self._value(value)
+                return None if value in self._excluded else self._to_value(value)
             position -= last - first + 1
         raise IndexError(position)
 
@@ -48,23 +53,24 @@ class PoolValues:
         pool.
         """
         number = _address_as_int(value.ip) if value.ip else value.number
-        if bool(value.ip) != self._is_ip:
+        if bool(value.ip) != self._is_ip:  # an address in a pool of numbers, or the reverse
             return None
-        before = 0
+        range_start_position = 0
         for first, last in self._ranges:
             if first <= number <= last:
-                return before + number - first
-            before += last - first + 1
+                return range_start_position + number - first
+            range_start_position += last - first + 1
         return None
 
     def can_allocate(self, value: AllocationValue) -> bool:
+        """Return whether `value` is in a range of the pool, and is not excluded. It may be in use."""
         position = self.position(value)
         return position is not None and self.at(position) is not None
 
     def __contains__(self, value: AllocationValue) -> bool:
         return self.position(value) is not None
 
-    def _value(self, number: int) -> AllocationValue:
+    def _to_value(self, number: int) -> AllocationValue:
         return AllocationValue(ip=str(IPv4Address(number))) if self._is_ip else AllocationValue(number=number)
 
 
@@ -72,11 +78,12 @@ def endpoint_range(cidrs: tuple[IPv4Network, ...]) -> IpRange:
     """Return the addresses that VpcEndpoints may get. The first host address of each CIDR is excluded, except
     in a /31 or /32.
     """
-    firsts = (str(cidr[1]) for cidr in cidrs if cidr.prefixlen < _ALL_USABLE)
-    return IpRange(cidrs=cidrs, excluded=tuple(firsts))
+    first_hosts = (str(cidr[1]) for cidr in cidrs if cidr.prefixlen < _ALL_USABLE)
+    return IpRange(cidrs=cidrs, excluded=tuple(first_hosts))
 
 
 def endpoint_values(cidrs: tuple[IPv4Network, ...]) -> PoolValues:
+    """Return the addresses that VpcEndpoints can get from an endpoint pool with these CIDRs."""
     return PoolValues(AllocationPoolSpec(type="ip", ip=endpoint_range(cidrs)))
 
 
@@ -89,6 +96,9 @@ def _address_as_int(address: str) -> int:
 
 
 def _usable_range(cidr: IPv4Network) -> tuple[int, int]:
+    """Return the first and the last host address of a CIDR, as numbers."""
     first = int(cidr.network_address)
     last = int(cidr.broadcast_address)
-    return (first, last) if cidr.prefixlen >= _ALL_USABLE else (first + 1, last - 1)
+    if cidr.prefixlen >= _ALL_USABLE:  # a /31 or /32 has no network or broadcast address (RFC 3021)
+        return first, last
+    return first + 1, last - 1

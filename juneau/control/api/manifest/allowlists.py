@@ -29,6 +29,7 @@ class _Allowlist(NamedTuple):
 
 
 def _spec_allowlist(path: str, effect: str, *, can_be_empty: bool = False) -> _Allowlist:
+    """Declare the allowlist at a dotted `path` below `spec`. `effect` says what happens without it."""
     return _Allowlist(("spec", *path.split(".")), effect, can_be_empty)
 
 
@@ -89,9 +90,8 @@ def find_null_allowlists(kind: str, written: object) -> Iterator[Opened]:
     """
     for field in _ALLOWLISTS.get(kind, ()):
         for path, value in _values_at(written, field.path):
-            if value is None or (
-                isinstance(value, dict) and None in value.values() and _allows_everything(field, value)
-            ):
+            has_null_member = isinstance(value, dict) and None in value.values()
+            if value is None or (has_null_member and _allows_everything(field, value)):
                 yield Opened(path, "has no value", field)
                 break
 
@@ -100,16 +100,19 @@ def find_received_null_allowlists(
     received: Mapping[str, Any], new: Resource, old: Resource | None
 ) -> list[Opened]:
     """Return the allowlists that allow everything because they are null, in an object that a webhook has
-    received. `received` is its JSON, and `new` is the parsed object. An update that keeps the spec gives [].
-
-    The API server prunes most nulls, but `kubectl apply` keeps them in its annotation.
+    received. `received` is its JSON, and `new` is the parsed object.
     """
-    if new.kind not in _ALLOWLISTS or (old and getattr(old, "spec", None) == getattr(new, "spec", None)):
+    if new.kind not in _ALLOWLISTS:
         return []
-    applied = new.metadata.annotations.get(LAST_APPLIED, "")
-    if "null" in applied and not (old and old.metadata.annotations.get(LAST_APPLIED) == applied):
+    if old and getattr(old, "spec", None) == getattr(new, "spec", None):
+        return []  # the author was warned when this spec was written
+
+    # The API server prunes most nulls, but `kubectl apply` keeps them in its copy of the manifest.
+    last_applied = new.metadata.annotations.get(LAST_APPLIED, "")
+    is_from_earlier_apply = old is not None and old.metadata.annotations.get(LAST_APPLIED) == last_applied
+    if "null" in last_applied and not is_from_earlier_apply:
         with suppress(ValueError, RecursionError):
-            received = json.loads(applied)
+            received = json.loads(last_applied)
     elif "null" not in json.dumps(received.get("spec")):
         received = {"metadata": received.get("metadata")}  # spares the walk through thousands of peers
     return list(find_null_allowlists(new.kind, received))
@@ -126,14 +129,21 @@ def find_removed_allowlists(
     if old is None:
         return
     for field in _ALLOWLISTS.get(new.kind, ()):
-        if field.path.count(_EACH) > 1:  # a peer may have changed its type instead
-            continue
-        was_open, was_set = _open_paths_and_restricted_count(old, field)
-        now_open, now_set = _open_paths_and_restricted_count(new, field)
-        is_inherited = field.can_be_empty and _open_paths_and_restricted_count(inherited, field)[1]
-        # The places are counted, because rules have no names, and may have moved.
-        if len(now_open) > len(was_open) and now_set < was_set and not is_inherited:
-            yield Opened(min(now_open - was_open), "is removed", field)
+        is_field_of_peer = field.path.count(_EACH) > 1
+        if is_field_of_peer:
+            continue  # a policy's peer also loses this field when it changes its type, which opens nothing
+
+        # Only the DNS lists, which can be empty, are inherited.
+        if field.can_be_empty:
+            _, inherited_restrictions = _open_paths_and_restricted_count(inherited, field)
+            if inherited_restrictions:
+                continue
+
+        # Compare counts instead of paths, because the rules of a policy have no names, and may have moved.
+        old_open_paths, old_restrictions = _open_paths_and_restricted_count(old, field)
+        new_open_paths, new_restrictions = _open_paths_and_restricted_count(new, field)
+        if len(new_open_paths) > len(old_open_paths) and new_restrictions < old_restrictions:
+            yield Opened(min(new_open_paths - old_open_paths), "is removed", field)
 
 
 def _open_paths_and_restricted_count(resource: Resource | None, field: _Allowlist) -> tuple[set[_Path], int]:
@@ -141,36 +151,49 @@ def _open_paths_and_restricted_count(resource: Resource | None, field: _Allowlis
     paths at which it restricts. A field may occur several times, as `ports` does in each rule of a policy.
     """
     values = dict(_values_at(resource, field.path))
-    opened = {path for path, value in values.items() if _allows_everything(field, value)}
-    return opened, len(values) - len(opened)
+    open_paths = {path for path, value in values.items() if _allows_everything(field, value)}
+    return open_paths, len(values) - len(open_paths)
 
 
 def _allows_everything(field: _Allowlist, value: object) -> bool:
-    if isinstance(value, BaseModel | dict):
+    """Return whether the allowlist `field` restricts nothing if it has this value."""
+    if value is _ABSENT or value is None:
+        return True
+    if isinstance(value, BaseModel | dict):  # a selector without any term
         return not any(dict(value).values())
-    return value is _ABSENT or value is None or not (value or field.can_be_empty)
+    if field.can_be_empty:  # in such a field, an empty list allows nothing
+        return False
+    return not value
 
 
-def _values_at(value: object, rest: tuple[str, ...], path: _Path = ()) -> Iterator[tuple[_Path, object]]:
-    """Yield the JSON path and the value of each field that the steps in `rest` select in `value`. A step is a
-    field's name, or "*" for each item of a list. `path` leads to `value`, and begins each yielded path. A
-    missing field has the value `_ABSENT`.
+def _values_at(value: object, steps: tuple[str, ...], path: _Path = ()) -> Iterator[tuple[_Path, object]]:
+    """Yield the JSON path and the value of each field that `steps` select in `value`. A step is a field's
+    name, or "*" for each item of a list. `path` leads to `value`, and begins each yielded path. A missing
+    field has the value `_ABSENT`.
 
     `value` may be JSON or a model, because converting a large model to JSON would be slow.
     """
-    if not rest:
+    if not steps:
         yield path, value
-    elif rest[0] == _EACH:
-        for index, item in enumerate(value if isinstance(value, list | tuple) else ()):
-            yield from _values_at(item, rest[1:], (*path, index))
+        return
+
+    step = steps[0]
+    if step == _EACH:
+        if isinstance(value, list | tuple):
+            for index, item in enumerate(value):
+                yield from _values_at(item, steps[1:], (*path, index))
+        return
+
+    if isinstance(value, BaseModel):
+        child = getattr(value, _python_names(type(value))[step])
+    elif isinstance(value, dict):
+        child = value.get(step, _ABSENT)
     else:
-        if isinstance(value, BaseModel):
-            value = getattr(value, _python_names(type(value))[rest[0]])
-        else:
-            value = value.get(rest[0], _ABSENT) if isinstance(value, dict) else _ABSENT
-        yield from _values_at(value, rest[1:], (*path, rest[0]))
+        child = _ABSENT
+    yield from _values_at(child, steps[1:], (*path, step))
 
 
 @cache
 def _python_names(model: type[BaseModel]) -> dict[str, str]:
+    """Return the Python names of a model's fields, by their names in JSON."""
     return {field.alias or name: name for name, field in model.model_fields.items()}

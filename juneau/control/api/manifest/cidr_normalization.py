@@ -27,6 +27,9 @@ def find_normalized_cidrs(written: Mapping[str, Any], resource: Resource) -> Ite
 
 
 def _find_changed_strings(written: Any, stored: Any, path: tuple[int | str, ...]) -> Iterator[NormalizedCidr]:
+    """Walk two JSON values in parallel, and yield each string that differs. Parsing changes no strings other
+    than CIDRs. `path` leads to both values.
+    """
     if isinstance(written, dict) and isinstance(stored, dict):
         for key in written.keys() & stored.keys():
             yield from _find_changed_strings(written[key], stored[key], (*path, key))

@@ -36,6 +36,7 @@ _TOKEN_VOLUME: Final = "kube-api-access-"
 
 
 def is_export(resource: Resource) -> bool:
+    """Return whether the object was read from a cluster or lab: it has metadata that only a store sets."""
     metadata = resource.metadata
     return bool(metadata.uid or metadata.resource_version or metadata.creation_timestamp)
 
@@ -50,7 +51,7 @@ def as_written(resource: R) -> R:
         return resource
     data = resource.to_json()
     metadata = data["metadata"]
-    applied = metadata.get("annotations", {}).pop(LAST_APPLIED, "")
+    last_applied = metadata.get("annotations", {}).pop(LAST_APPLIED, "")
     if not metadata.get("annotations"):
         metadata.pop("annotations", None)
     if is_export(resource):
@@ -59,37 +60,43 @@ def as_written(resource: R) -> R:
             key: value for key, value in metadata.items() if key not in _METADATA_SET_BY_STORE
         }
         if isinstance(resource, Service):
-            _remove_allocated_cluster_ip(data.get("spec", {}), applied)
+            _remove_allocated_cluster_ip(data.get("spec", {}), last_applied)
         elif isinstance(resource, Pod):
             _remove_token_volume(data.get("spec", {}))
     return type(resource).model_validate(data)
 
 
-def _remove_allocated_cluster_ip(spec: dict[str, Any], applied: str) -> None:
+def _remove_allocated_cluster_ip(spec: dict[str, Any], last_applied: str) -> None:
     """Remove the ClusterIP from `spec`, because elsewhere it may be taken or out of range. It stays if the
-    Service is headless, or if the author chose it in `applied`, the JSON that `kubectl apply` recorded.
+    Service is headless, or if the author chose it in `last_applied`, the JSON that `kubectl apply` recorded.
     """
     try:
-        chosen = json.loads(applied)["spec"]["clusterIP"]
+        chosen_ip = json.loads(last_applied)["spec"]["clusterIP"]
     except (ValueError, LookupError, TypeError, RecursionError):
-        chosen = ""
+        chosen_ip = ""
     spec.pop("clusterIPs", None)
-    if not chosen and spec.get("clusterIP") != "None":
+    if not chosen_ip and spec.get("clusterIP") != "None":
         spec.pop("clusterIP", None)
 
 
 def _remove_token_volume(spec: dict[str, Any]) -> None:
-    containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
-    for holder, field in ((spec, "volumes"), *((container, "volumeMounts") for container in containers)):
-        if field in holder:
-            holder[field] = [each for each in holder[field] if not each["name"].startswith(_TOKEN_VOLUME)]
+    """Remove the ServiceAccount token that Kubernetes has added from a Pod's spec: its volume and mounts."""
+
+    def without_token(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        return [entry for entry in entries if not entry["name"].startswith(_TOKEN_VOLUME)]
+
+    if "volumes" in spec:
+        spec["volumes"] = without_token(spec["volumes"])
+    for container in (*spec.get("initContainers", ()), *spec.get("containers", ())):
+        if "volumeMounts" in container:
+            container["volumeMounts"] = without_token(container["volumeMounts"])
 
 
-def is_recreated_by_controller(resource: Resource, others: Container[Key]) -> bool:
+def is_recreated_by_controller(resource: Resource, applied_keys: Container[Key]) -> bool:
     """Return whether `resource` is an export of an object that a controller creates.
 
-    `others` are the keys of the objects that are applied together with it. A Pod counts only if its workload,
-    such as its Deployment, is among them.
+    `applied_keys` are the keys of the objects that are applied together with it. A Pod counts only if its
+    workload, such as its Deployment, is among them.
     """
     if not is_export(resource):
         return False
@@ -97,7 +104,11 @@ def is_recreated_by_controller(resource: Resource, others: Container[Key]) -> bo
         is_api_server = (resource.namespace, resource.name) == (DEFAULT_NAMESPACE, "kubernetes")
         return is_api_server or (isinstance(resource, EndpointSlice) and bool(resource.owners))
     if isinstance(resource, Pod):
-        return any(_workload_key(resource, owner.kind, owner.name) in others for owner in resource.owners)
+        return any(
+            _workload_key(resource, owner.kind, owner.name) in applied_keys for owner in resource.owners
+        )
+
+    # Of the other kinds that juneau watches, controllers and nodes create those that users do not write.
     return type(resource) in ALL and type(resource) not in USER_KINDS
 
 

@@ -50,12 +50,12 @@ class Manifest(NamedTuple):
         return Problem(self.where, str(self.resource), cause, hint)
 
 
-def did_you_mean(wrong: str, known: Sequence[str]) -> str:
+def did_you_mean(misspelt: str, known: Sequence[str]) -> str:
     """Return a hint for a misspelt name. It suggests the most similar known name or, if none is close, lists
     the first 25 (`_MAX_LISTED_NAMES`) known names.
     """
-    close = difflib.get_close_matches(wrong, known, n=1)
-    if close:
-        return f"did you mean {close[0]}?"
-    more = ", …" if known[_MAX_LISTED_NAMES:] else ""
-    return f"known: {', '.join(known[:_MAX_LISTED_NAMES]) or 'none'}{more}"
+    close_matches = difflib.get_close_matches(misspelt, known, n=1)
+    if close_matches:
+        return f"did you mean {close_matches[0]}?"
+    ellipsis = ", …" if known[_MAX_LISTED_NAMES:] else ""
+    return f"known: {', '.join(known[:_MAX_LISTED_NAMES]) or 'none'}{ellipsis}"

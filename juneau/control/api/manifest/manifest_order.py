@@ -16,12 +16,12 @@ def in_creation_order(manifests: Sequence[Manifest]) -> list[Manifest]:
     address.
     """
 
-    def place(manifest: Manifest) -> tuple[int, bool]:
+    def sort_key(manifest: Manifest) -> tuple[int, bool]:
         resource = manifest.resource
-        is_free = (
+        needs_cluster_ip = (
             isinstance(resource, res.Service)
             and not exported_object_cleanup.as_written(resource).has_cluster_ip
         )
-        return res.creation_order(resource), is_free
+        return res.creation_order(resource), needs_cluster_ip
 
-    return sorted(manifests, key=place)
+    return sorted(manifests, key=sort_key)

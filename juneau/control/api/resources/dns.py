@@ -52,6 +52,7 @@ def _validate_record_name(name: str) -> str:
 
 
 def _require_text_or_address(value: object) -> object:
+    """Refuse other types before pydantic parses the value, because it would take a number for an address."""
     if not isinstance(value, str | IPv4Address):
         raise ValueError(f"{value!r} is not an IPv4 address")
     return value
@@ -133,8 +134,13 @@ class PodSource(StrictModel):
     """Selects the Pods by their labels."""
 
     def selects(self, pod: Pod) -> bool:
-        is_known = self.interface == "eth0"
-        return is_known and pod.namespace == self.namespace and self.selector.matches(pod.metadata.labels)
+        # A later release may allow other interfaces. For those, fail closed and select nothing.
+        is_known_interface = self.interface == "eth0"
+        return (
+            is_known_interface
+            and pod.namespace == self.namespace
+            and self.selector.matches(pod.metadata.labels)
+        )
 
 
 class RecordSource(StrictModel):

@@ -60,9 +60,9 @@ class Secret(BuiltinResource):
 
 
 def _merge_as_bytes(encoded: dict[str, str], plain: dict[str, str]) -> dict[str, bytes]:
-    return {key: _decode_base64(text) for key, text in encoded.items()} | {
-        k: v.encode() for k, v in plain.items()
-    }
+    """Return the entries of both maps as bytes. For a key that both have, `plain` takes precedence."""
+    content = {key: _decode_base64(text) for key, text in encoded.items()}
+    return content | {key: text.encode() for key, text in plain.items()}
 
 
 class TemplateMeta(LenientModel):

@@ -38,6 +38,7 @@ class LabelRequirement(StrictModel):
 
     @property
     def is_valid(self) -> bool:
+        """Whether the values fit the operator: In and NotIn need values, and the others take none."""
         return bool(self.values) == (self.operator in ("In", "NotIn"))
 
 
@@ -61,7 +62,7 @@ class LabelSelector(StrictModel):
 
     def matches(self, labels: Mapping[str, str]) -> bool:
         has_labels = self.match_labels.items() <= labels.items()
-        return has_labels and all(each.matches(labels) for each in self.match_expressions)
+        return has_labels and all(expression.matches(labels) for expression in self.match_expressions)
 
     @property
     def is_empty(self) -> bool:

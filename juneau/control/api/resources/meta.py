@@ -108,13 +108,16 @@ class CelRule:
     def __get_pydantic_json_schema__(
         self, schema: CoreSchema, handler: GetJsonSchemaHandler
     ) -> dict[str, Any]:
-        found = handler(schema)
-        rules = found.get("x-kubernetes-validations", [])
+        """Add this rule and its description to the JSON schema of the annotated field. pydantic
+        calls this.
+        """
+        json_schema = handler(schema)
+        rules = json_schema.get("x-kubernetes-validations", [])
         rule = {"rule": self.expression, "message": self.message}
-        texts = (found.get("description"), self.description)
-        return found | {
+        descriptions = (json_schema.get("description"), self.description)
+        return json_schema | {
             "x-kubernetes-validations": [*rules, rule],
-            "description": " ".join(filter(None, texts)),
+            "description": " ".join(filter(None, descriptions)),
         }
 
 
@@ -250,8 +253,8 @@ class Status(StrictModel):
         return next((c for c in self.conditions if c.type == type_), None)
 
     def is_true(self, type_: str) -> bool:
-        found = self.condition(type_)
-        return found is not None and found.status == "True"
+        condition = self.condition(type_)
+        return condition is not None and condition.status == "True"
 
     def with_conditions(self, conditions: Iterable[Condition], *, generation: int) -> Self:
         """Return a copy with `conditions`, which replace those of the same type. The copy and these
@@ -262,8 +265,10 @@ class Status(StrictModel):
         merged = {c.type: c for c in self.conditions}
         for new in conditions:
             old = merged.get(new.type)
-            same = old is not None and old.status == new.status
-            since = old.last_transition_time if old is not None and same else now()
+            if old is not None and old.status == new.status:
+                since = old.last_transition_time
+            else:
+                since = now()
             merged[new.type] = new.model_copy(
                 update={"observed_generation": generation, "last_transition_time": since}
             )

@@ -31,6 +31,7 @@ gateway without it: see decisions 0059 and 0100.
 
 
 def _validate_domain_pattern(text: str) -> str:
+    """Return an entry of `allowedDomains` unchanged. Raise ValueError if it cannot be parsed."""
     parse_with_ports(text)
     return text
 

@@ -18,7 +18,8 @@ def parse_quantity(value: object) -> Fraction:
     """Return the number that a quantity such as 500m stands for. Raise ValueError if `value` is not a
     quantity.
     """
-    found = _QUANTITY.fullmatch(str(value))
-    if found is None:
+    match = _QUANTITY.fullmatch(str(value))
+    if match is None:
         raise ValueError(f"{value!r} is not a quantity (write it as 500m or 64Mi)")
-    return Fraction(found[1]) * _UNITS[found[2]]
+    number, unit = match.groups()
+    return Fraction(number) * _UNITS[unit]

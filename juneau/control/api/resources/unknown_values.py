@@ -19,6 +19,9 @@ class UnknownValues(set[str]):
 
 
 def _keep_unknown(value: object, validate: ValidatorFunctionWrapHandler, info: ValidationInfo) -> object:
+    """Validate the value of an enumeration. If the validation's context is an `UnknownValues`, accept an
+    unknown string too, and record it there.
+    """
     try:
         return validate(value)
     except ValidationError:

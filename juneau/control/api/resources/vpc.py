@@ -149,6 +149,9 @@ class VpcSpec(StrictModel):
 
     @property
     def nat_source_subnet(self) -> str:
+        """The Subnet from which nodes get SNAT addresses for clients in other Vpcs, or "" if there
+        is none.
+        """
         return self.service.provider.nat_source_subnet if self.service and self.service.provider else ""
 
     @property
