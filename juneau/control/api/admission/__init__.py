@@ -106,20 +106,29 @@ class Admission:
             if warnings is not None:
                 warnings += truncate_refusals(leftover_grants.warnings(objects, old))
             return None
+
+        # The size limits come first, because they bound the work of mutation and of all other rules.
         _deny_or_warn(new, size_limits.check_growth(objects, new, old), warnings)
-        made = self._mutated(objects, new, old)
-        found = (refusal for _, refusal in _check_change(objects, made, old, self._installation))
-        _deny_or_warn(made, (each.as_warning() if each.waits else each for each in found), warnings)
+
+        mutated = self._mutate(objects, new, old)
+        refusals = (
+            refusal.as_warning() if refusal.waits else refusal
+            for _, refusal in _check_change(objects, mutated, old, self._installation)
+        )
+        _deny_or_warn(mutated, refusals, warnings)
+
         if warnings is not None:
             warnings += truncate_refusals(
-                isolation_warnings.find_warnings(objects, made, old, self._installation.tenancy)
+                isolation_warnings.find_warnings(objects, mutated, old, self._installation.tenancy)
             )
             warnings += truncate_refusals(
-                admission_warnings.find_warnings(objects, new, made, old, self._installation)
+                admission_warnings.find_warnings(objects, new, mutated, old, self._installation)
             )
             if old is None:
-                warnings[:] = [each for each in warnings if not _awaits_own_release(objects, made, each)]
-        return made
+                warnings[:] = [
+                    warning for warning in warnings if not _awaits_own_release(objects, mutated, warning)
+                ]
+        return mutated
 
     @property
     def restricts_placement(self) -> bool:
@@ -131,7 +140,8 @@ class Admission:
         """
         return missing_address(objects, new, self._installation) if isinstance(new, Pod) else ""
 
-    def _mutated(self, objects: Objects, new: Resource, old: Resource | None) -> Resource:
+    def _mutate(self, objects: Objects, new: Resource, old: Resource | None) -> Resource:
+        """Return `new` with what juneau adds to an object of its kind. `old` is None for a creation."""
         if isinstance(new, Pod):
             if isinstance(old, Pod):
                 return keep_additions(objects, new, old, self._installation)
@@ -143,7 +153,11 @@ class Admission:
         if isinstance(new, Vpc):
             new = bandwidth.with_limits_recorded(new, old)
         new = without_earlier_owner(objects, new, old)
-        if type(new) not in PROTECTED or FINALIZER in new.metadata.finalizers or (old and old.is_deleted):
+
+        # Kinds with deletion protection get a finalizer, which keeps an object while others use it.
+        if type(new) not in PROTECTED or FINALIZER in new.metadata.finalizers:
+            return new
+        if old and old.is_deleted:  # this update may be the one that removes the finalizer
             return new
         return new.with_metadata(finalizers=(*new.metadata.finalizers, FINALIZER))
 
@@ -157,21 +171,22 @@ def _awaits_own_release(objects: Objects, new: Resource, warning: Refusal) -> bo
     release = helm_release(new)
     if not release:
         return False
+    release_name, _ = release
     missing = (key for key in warning.because if objects.at(key) is None)
-    return any(key.name == release[0] or key.name.startswith(f"{release[0]}-") for key in missing)
+    return any(key.name == release_name or key.name.startswith(f"{release_name}-") for key in missing)
 
 
-def _deny_or_warn(changed: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
-    """Raise Denied for the object `changed` if any refusal is final, that is, lacks the flag `waits`, which
-    says that a later change of other objects can resolve it. Otherwise append the first 20 refusals to
-    `warnings`, with a note if there are more.
+def _deny_or_warn(resource: Resource, refusals: Iterable[Refusal], warnings: Warnings) -> None:
+    """Raise Denied if any refusal is final. Otherwise append the refusals to `warnings`.
+
+    A refusal with the flag `waits` is not final, because a later change of other objects can resolve it.
     """
-    one, other = tee(refusals)
-    found = truncate_refusals(refusal for refusal in one if not refusal.waits)
-    if found:
-        raise Denied(changed, found)
+    for_denial, for_warnings = tee(refusals)  # the rules are generators, and must run only once
+    final_refusals = truncate_refusals(refusal for refusal in for_denial if not refusal.waits)
+    if final_refusals:
+        raise Denied(resource, final_refusals)
     if warnings is not None:
-        warnings += truncate_refusals(other)
+        warnings += truncate_refusals(for_warnings)
 
 
 def check(manifests: Sequence[Manifest], installation: Installation, objects: Objects) -> list[Problem]:
@@ -181,40 +196,42 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
     `objects` are the existing ones, and are modified. No further objects will be applied, so a reference to a
     missing object is an error too.
     """
-    problems: dict[int, list[Problem]] = {}
+    problems_by_index: dict[int, list[Problem]] = {}
     warnings: list[Problem] = []
-    first: dict[Key, str] = {}
-    reported: set[Key] = set()
-    """The keys of the missing objects that this dry run has reported. If several manifests refer to the same
-    missing object, only the first in the order of creation gets an error.
-    """
-    order = sorted(range(len(manifests)), key=lambda n: creation_order(manifests[n].resource))
-    for number in order:
-        manifest = manifests[number]
+    defined_at: dict[Key, str] = {}
+    reported_missing: set[Key] = set()
+
+    indexes = sorted(range(len(manifests)), key=lambda index: creation_order(manifests[index].resource))
+    for index in indexes:
+        manifest = manifests[index]
         new = _with_inherited_vpc(objects, manifest.resource, installation)
-        found = problems.setdefault(number, [])
-        if new.key in first:
-            cause = f"already defined at {first[new.key]}"
-            found.append(manifest.problem(cause, "rename or remove one of the two"))
+        problems = problems_by_index.setdefault(index, [])
+        if new.key in defined_at:
+            cause = f"already defined at {defined_at[new.key]}"
+            problems.append(manifest.problem(cause, "rename or remove one of the two"))
             continue
-        first[new.key] = manifest.where
-        for missing, refusal in _check_change(
-            objects, new, objects.at(new.key), installation, reads_all=True
-        ):
-            if missing not in reported:
-                found.append(manifest.problem(refusal.cause, refusal.hint))
-            if missing is not None:
-                reported.add(missing)
-        if not found:
-            notes: list[Refusal] = []
+        defined_at[new.key] = manifest.where
+
+        # If several manifests refer to the same missing object, only the first gets an error.
+        old = objects.at(new.key)
+        for missing_key, refusal in _check_change(objects, new, old, installation, author_reads_all=True):
+            if missing_key not in reported_missing:
+                problems.append(manifest.problem(refusal.cause, refusal.hint))
+            if missing_key is not None:
+                reported_missing.add(missing_key)
+
+        if not problems:
+            own_warnings: list[Refusal] = []
             # A denial here concerns what mutation adds; a lab validates that separately.
             with suppress(Denied):
-                Admission(installation)(objects, manifest.resource, objects.at(new.key), notes)
-            warnings += (manifest.problem(note.cause, note.hint) for note in notes)
+                Admission(installation)(objects, manifest.resource, old, own_warnings)
+            warnings += (manifest.problem(warning.cause, warning.hint) for warning in own_warnings)
         objects.put(new)  # even if it is refused: otherwise all objects that refer to it would be, too
-    found = [problem for number in sorted(problems) for problem in problems[number]]
-    if found:
-        raise ManifestError(found)
+
+    # Report the problems in the order of the files, not in that of creation.
+    all_problems = [problem for index in sorted(problems_by_index) for problem in problems_by_index[index]]
+    if all_problems:
+        raise ManifestError(all_problems)
     return warnings
 
 
@@ -234,13 +251,13 @@ def _check_change(
     old: Resource | None,
     installation: Installation,
     *,
-    reads_all: bool = False,
+    author_reads_all: bool = False,
 ) -> Iterator[tuple[Key | None, Refusal]]:
     """Yield the reasons against creating `new`, or against changing `old` into it.
 
-    Each reason comes with the key of the missing object that causes it, or with None. `reads_all` says that
-    the author can read all `objects`. Otherwise the reasons against a namespaced object name no object of
-    another tenant.
+    Each reason comes with the key of the missing object that causes it, or with None. `author_reads_all` says
+    that the author can read all `objects`. Otherwise the reasons against a namespaced object name no object
+    of another tenant.
     """
     too_large = next(size_limits.check_growth(objects, new, old), None)
     if too_large is None:
@@ -252,23 +269,28 @@ def _check_change(
         yield from ((None, refusal) for refusal in validate_network_policy(new))
     if isinstance(new, ClusterNetworkPolicy):
         yield from ((None, refusal) for refusal in validate_cluster_network_policy(new))
-    rule = RULES.get(new.kind)
-    if rule is None and not new.registration.user_role:
+
+    # juneau does not validate kinds that have no rule and that users do not write.
+    validate_kind = RULES.get(new.kind)
+    if validate_kind is None and not new.registration.user_role:
         return
     yield from ((None, refusal) for refusal in check_unknown_keys(new, old))
     if old is not None and _needs_no_validation(new, old):
         return
 
-    def own(kind: str) -> Iterator[Key]:
+    def usable_by_namespace(kind: str) -> Iterator[Key]:
         return tenancy.usable_networks(
             objects, tenancy.namespace_of(objects, new), kind, installation.tenancy
         )
 
-    yield from check_references(objects, new, old, own if new.namespaced and not reads_all else None)
+    # For a tenant, a hint about a missing object may suggest only the networks of that tenant.
+    yield from check_references(
+        objects, new, old, usable_by_namespace if new.namespaced and not author_reads_all else None
+    )
     if old is not None and isinstance(new, CustomResource):
         yield from ((None, refusal) for refusal in check_immutable_fields(new, old))
-    if rule is not None:
-        yield from ((None, refusal) for refusal in rule(objects, new, old, installation))
+    if validate_kind is not None:
+        yield from ((None, refusal) for refusal in validate_kind(objects, new, old, installation))
 
 
 def _needs_no_validation(new: Resource, old: Resource) -> bool:
@@ -284,53 +306,58 @@ def _needs_no_validation(new: Resource, old: Resource) -> bool:
 
 
 def _check_deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
-    """Yield a refusal if `old` is Vpc or Subnet `default`, or if other objects use it.
-
-    If a deployment tool may be deleting all those users too (`_may_be_deleted_together`), the refusal has
-    `waits` set: the deletion is admitted, and the finalizer delays it. Users that are being deleted do not
-    count, and an object that is deleted with its owner is not checked.
-    """
+    """Refuse the deletion of Vpc or Subnet `default`, and of an object that others still use."""
     if old.key in (Key("Vpc", DEFAULT_VPC), Key("Subnet", DEFAULT_SUBNET)):
         yield Refusal("it is the cluster network and cannot be deleted")
         return
     owner = live_root_owner(objects, old)
     if owner is None:  # it is deleted with its owner; its finalizer stays until it is unused
         return
-    # Each entry holds the root owner of an object that uses `old`, and that object itself.
-    found: dict[Key, tuple[Resource, Resource]] = {}
-    for _, each in blocking_users(objects, old):
-        user = live_root_owner(objects, each)
-        if user is not None:
-            found[user.key] = (user, each)
-    if not found:
+
+    # The message names the root owner of each user, because that is what the author can delete.
+    roots_and_users: dict[Key, tuple[Resource, Resource]] = {}
+    for _, user in blocking_users(objects, old):
+        root = live_root_owner(objects, user)
+        if root is not None:  # otherwise the user is being deleted too
+            roots_and_users[root.key] = (root, user)
+    if not roots_and_users:
         return
-    others = [key for key, (user, _) in found.items() if not _may_be_deleted_together(user, old)]
-    keys = others or list(found)
-    first = keys[:_MAX_LISTED_USERS]
-    names = ", ".join(map(str, first))
+
+    staying = [key for key, (root, _) in roots_and_users.items() if not _may_be_deleted_together(root, old)]
+    if not staying:
+        # A deployment tool may be deleting all users too. So admit the deletion, which the finalizer delays.
+        yield Refusal(f"it stays until nothing uses it: {_describe_users(list(roots_and_users))}", waits=True)
+        return
+
+    because = [owner.key]
+    for key in staying[:_MAX_LISTED_USERS]:
+        root, user = roots_and_users[key]
+        because += [root.key, user.key]
+    yield Refusal(f"used by {_describe_users(staying)}", "delete what uses it first", tuple(because))
+
+
+def _describe_users(keys: Sequence[Key]) -> str:
+    names = ", ".join(map(str, keys[:_MAX_LISTED_USERS]))
     if len(keys) > _MAX_LISTED_USERS:
         names += f" and {len(keys) - _MAX_LISTED_USERS} more"
-    if others:
-        because = (owner.key, *(each.key for key in first for each in found[key]))
-        yield Refusal(f"used by {names}", "delete what uses it first", because)
-    else:
-        yield Refusal(f"it stays until nothing uses it: {names}", waits=True)
+    return names
 
 
 def _may_be_deleted_together(user: Resource, used: Resource) -> bool:
     """Return whether Argo CD, Flux or Helm may be deleting both objects, in an order of its own and without
     retries.
-
-    It is never so if `used` opts out of pruning. If Argo CD or Flux manages `used`, any user counts, because
-    one commit can remove the objects of several Applications or Kustomizations. If Helm does, `user` must be
-    in the same release, or be namespaced, because Pods have no annotation that names their release.
     """
     if opts_out_of_pruning(used):
         return False
     if is_from_git(used):
+        # Any user counts, because one commit can remove objects of several Applications or Kustomizations.
         return True
+
     release = helm_release(used)
-    return bool(release) and (user.namespaced or helm_release(user) == release)
+    if not release:
+        return False
+    # Any namespaced user counts, because Pods have no annotation that names their Helm release.
+    return user.namespaced or helm_release(user) == release
 
 
 forward(globals())

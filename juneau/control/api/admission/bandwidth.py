@@ -24,6 +24,7 @@ juneau's usual prefix, under which that release refuses unknown names.
 
 
 def check_limits(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
+    """Refuse new or changed bandwidth limits that are invalid, or that are set on Vpc `default`."""
     limits = written_limits(new)
     if not limits or (old is not None and limits == written_limits(old)):
         return
@@ -39,15 +40,15 @@ def check_limits(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
 
 
 def with_limits_recorded(new: Vpc, old: Resource | None) -> Vpc:
-    """Return the Vpc with its limits in RECORD, if they change or the update would remove RECORD.
-
-    Other updates stay as they are, because juneau's controller may not write this annotation.
+    """Return the Vpc with a copy of its bandwidth limits in the annotation RECORD, which survives a rollback
+    to a release without `spec.bandwidth`.
     """
     limits = describe_limits(new)
-    before = describe_limits(old) if isinstance(old, Vpc) else ""
+    old_limits = describe_limits(old) if isinstance(old, Vpc) else ""
     had_record = old is not None and RECORD in old.metadata.annotations
-    if limits == before and not (limits and had_record and RECORD not in new.metadata.annotations):
-        return new
+    would_lose_record = bool(limits) and had_record and RECORD not in new.metadata.annotations
+    if limits == old_limits and not would_lose_record:
+        return new  # the update may come from juneau's controller, which may not write this annotation
     return new.with_metadata(annotations=new.metadata.annotations | {RECORD: limits})
 
 
@@ -64,6 +65,6 @@ def warn_if_not_enforced(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
 
     nodes = nodes_with_earlier_daemon(objects)
     if nodes:
-        others = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
-        cause = f"spec.bandwidth has no effect on node {nodes[0]}{others}, where juneau is older than 0.7.0"
+        more = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
+        cause = f"spec.bandwidth has no effect on node {nodes[0]}{more}, where juneau is older than 0.7.0"
         yield Refusal(cause, "complete the upgrade")

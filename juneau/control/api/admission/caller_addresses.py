@@ -33,12 +33,16 @@ _MAX_EXAMINED_PODS: Final = 256
 
 
 def check_vpc(vpc: Vpc) -> Iterator[Refusal]:
+    """Refuse `callerAddresses` in Vpc `default`, the cluster network."""
     if vpc.name == DEFAULT_VPC and vpc.spec.caller_addresses:
         cause = f"{FIELD}: any host of the cluster network could forge a caller address"
         yield Refusal(cause, "run the backends in a Vpc of their own")
 
 
 def check_service(new: Service, old: Service | None) -> Iterator[Refusal]:
+    """Refuse a Service that would shadow the caller lookup service, or whose annotation `caller-addresses` is
+    changed to an invalid value.
+    """
     if (new.namespace, new.name) == (SERVICES_LABEL, LOOKUP):
         cause = f"through their search domains, Pods would take it for the built-in service {LOOKUP}"
         yield Refusal(cause, "choose another name")
@@ -51,12 +55,15 @@ def check_service(new: Service, old: Service | None) -> Iterator[Refusal]:
 
 
 def vpc_warnings(objects: Objects, new: Vpc, old: Resource | None) -> Iterator[Refusal]:
+    """Warn of a SNAT Subnet that is too large for caller addresses, and of an update that turns them off
+    while Services use them.
+    """
     yield from _warn_of_large_snat_subnet(objects, new)
     if isinstance(old, Vpc) and old.spec.caller_addresses and not new.spec.caller_addresses:
-        users = [each for each in objects.referring(Service, new) if each.caller_addresses]
-        if users:
-            others = f" and {len(users) - 1} more" if len(users) > 1 else ""
-            cause = f"{FIELD}: the backends of {users[0]}{others} can no longer tell their callers apart"
+        services = [service for service in objects.referring(Service, new) if service.caller_addresses]
+        if services:
+            more = f" and {len(services) - 1} more" if len(services) > 1 else ""
+            cause = f"{FIELD}: the backends of {services[0]}{more} can no longer tell their callers apart"
             yield Refusal(cause, "their connections from other Vpcs end")
 
 
@@ -96,9 +103,11 @@ def why_without_effect(objects: Objects, service: Service) -> tuple[str, Refusal
 
 
 def service_warnings(objects: Objects, service: Service) -> Iterator[Refusal]:
+    """Warn if a Service asks for caller addresses in vain, or has backends that cannot get them."""
     problem = why_without_effect(objects, service)
     if problem is not None:
-        yield problem[1]
+        _, warning = problem
+        yield warning
     elif service.caller_addresses and not service.awaited_subnet:
         yield from _warn_of_backends_outside_vpc(objects, service)
 
@@ -108,17 +117,19 @@ def _warn_of_backends_outside_vpc(objects: Objects, service: Service) -> Iterato
     namespace puts new Pods outside that Vpc.
     """
     selected = [
-        each
-        for each in objects.inside(NetworkInterface, service.namespace)[:_MAX_EXAMINED_PODS]
-        if _selects(service, each.status.pod_labels or {})
+        candidate
+        for candidate in objects.inside(NetworkInterface, service.namespace)[:_MAX_EXAMINED_PODS]
+        if _selects(service, candidate.status.pod_labels or {})
     ]
     for interface in selected:
         if _vpc_of_subnet(objects, interface.spec.subnet) != service.vpc:
             yield outside_vpc_warning(service, f"Pod {interface.spec.pod_ref.name} is")
             return
     namespace = objects.get(Namespace, service.namespace)
-    is_elsewhere = namespace is not None and _vpc_of_subnet(objects, namespace.subnet) != service.vpc
-    if is_elsewhere and service.spec.selector and not selected:
+    is_namespace_in_other_vpc = (
+        namespace is not None and _vpc_of_subnet(objects, namespace.subnet) != service.vpc
+    )
+    if is_namespace_in_other_vpc and service.spec.selector and not selected:
         yield outside_vpc_warning(
             service, f"Pods of this namespace without the annotation {ANNOTATION}subnet are"
         )
@@ -143,10 +154,11 @@ def backend_warnings(objects: Objects, pod: Pod, subject: str) -> Iterator[Refus
 def services_selecting(objects: Objects, pod: Pod) -> list[Service]:
     """Return the Services that select a Pod and ask for caller addresses."""
     services = objects.inside(Service, pod.namespace)
-    return [each for each in services if each.caller_addresses and each.selects(pod)]
+    return [service for service in services if service.caller_addresses and service.selects(pod)]
 
 
 def outside_vpc_warning(service: Service, subject: str) -> Refusal:
+    """Return the warning about backends outside a Service's Vpc. `subject` begins it, as in "Pod web is"."""
     cause = f"{subject} outside Vpc {service.vpc}, where {service} cannot send its callers"
     return Refusal(cause, "backends must be in a Subnet of that Vpc, without hostNetwork")
 
@@ -155,6 +167,6 @@ def _selects(service: Service, labels: Mapping[str, str]) -> bool:
     return bool(service.spec.selector) and service.spec.selector.items() <= labels.items()
 
 
-def _vpc_of_subnet(objects: Objects, subnet: str) -> str:
-    found = objects.get(Subnet, subnet)
-    return found.spec.vpc if found else DEFAULT_VPC
+def _vpc_of_subnet(objects: Objects, subnet_name: str) -> str:
+    subnet = objects.get(Subnet, subnet_name)
+    return subnet.spec.vpc if subnet else DEFAULT_VPC

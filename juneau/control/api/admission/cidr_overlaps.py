@@ -23,31 +23,33 @@ _NOT_UNICAST: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "224.0
 """The ranges in which no host can have an address (RFC 1122 section 3.2.1.3)."""
 
 
-def check_unicast(what: str, cidr: IPv4Network) -> Iterator[Refusal]:
+def check_unicast(field_label: str, cidr: IPv4Network) -> Iterator[Refusal]:
+    """Refuse a CIDR that overlaps a range without unicast addresses, such as loopback or multicast."""
     if any(map(cidr.overlaps, _NOT_UNICAST)):
-        yield Refusal(f"{what} {cidr}: no unicast addresses", "choose a range in 10.0.0.0/8")
+        yield Refusal(f"{field_label} {cidr}: no unicast addresses", "choose a range in 10.0.0.0/8")
 
 
 def check_new_cidr(
-    objects: Objects, what: str, new: OwnedCidr, counts: Callable[[OwnedCidr], bool] | None = None
+    objects: Objects, field_label: str, new: OwnedCidr, is_relevant: Callable[[OwnedCidr], bool] | None = None
 ) -> Iterator[Refusal]:
     """Refuse the new CIDR of a Subnet or endpoint pool if it overlaps a Subnet or pool of its own Vpc or of a
     connected one. Two pools may overlap each other.
 
-    `what` names the field in the message. If `counts` is given, only the existing CIDRs for which it returns
-    True are considered.
+    `field_label` names the field in the message. If `is_relevant` is given, only the existing CIDRs for which
+    it returns True are considered.
     """
-    found = next(
-        filter(counts, _conflicting_cidrs(objects, new, vpc_connectivity.connected_places(objects, new.vpc))),
-        None,
-    )
-    if found is not None and found.vpc == new.vpc:
-        cause = f"{what} {new.cidr} overlaps {found} of the same Vpc"
-        yield Refusal(cause, "choose another range", (found.owner,))
-    elif found is not None:
-        where = f"of Vpc {found.vpc}, which is connected to Vpc {new.vpc}"
-        because = (found.owner, *vpc_connectivity.connection_keys(objects, new.vpc))
-        yield Refusal(f"{what} {new.cidr} overlaps {found} {where}", "choose another range", because)
+    conflicts = _conflicting_cidrs(objects, new, vpc_connectivity.connected_places(objects, new.vpc))
+    conflict = next(filter(is_relevant, conflicts), None)
+    if conflict is None:
+        return
+
+    overlap = f"{field_label} {new.cidr} overlaps {conflict}"
+    if conflict.vpc == new.vpc:
+        yield Refusal(f"{overlap} of the same Vpc", "choose another range", (conflict.owner,))
+    else:
+        cause = f"{overlap} of Vpc {conflict.vpc}, which is connected to Vpc {new.vpc}"
+        because = (conflict.owner, *vpc_connectivity.connection_keys(objects, new.vpc))
+        yield Refusal(cause, "choose another range", because)
 
 
 def check_connection(
@@ -57,11 +59,15 @@ def check_connection(
     pool of the other, or overlaps the Service CIDR while the other side has Service routing.
     """
     places = tuple(places)
-    for own in objects.ranges.at(Key("Vpc", vpc)):
-        for found in _conflicting_cidrs(objects, own, places):
-            if found.vpc != vpc:
-                cause = f"{own} of Vpc {vpc} overlaps {found} of Vpc {found.vpc}"
-                because = (own.owner, found.owner, *vpc_connectivity.connection_keys(objects, found.vpc))
+    for own_cidr in objects.ranges.at(Key("Vpc", vpc)):
+        for conflict in _conflicting_cidrs(objects, own_cidr, places):
+            if conflict.vpc != vpc:
+                cause = f"{own_cidr} of Vpc {vpc} overlaps {conflict} of Vpc {conflict.vpc}"
+                because = (
+                    own_cidr.owner,
+                    conflict.owner,
+                    *vpc_connectivity.connection_keys(objects, conflict.vpc),
+                )
                 yield Refusal(cause, "Vpcs with the same addresses cannot be connected", because)
                 return
     yield from _check_shadowed_services(objects, vpc, places, installation)
@@ -71,13 +77,13 @@ def check_service_cidr_overlap(
     objects: Objects, new: OwnedCidr, installation: Installation
 ) -> Iterator[Refusal]:
     """Refuse a new Subnet that overlaps a Service CIDR if its Vpc or a connected one calls Services."""
-    services = installation.service_cidr_at(new.cidr)
-    if services is None:
+    service_cidr = installation.service_cidr_at(new.cidr)
+    if service_cidr is None:
         return
     for place in vpc_connectivity.connected_places(objects, new.vpc):
         for vpc in vpc_connectivity.vpcs_at(objects, place):
             if _has_service_routing(objects, vpc):
-                cause = f"spec.cidr {new.cidr} overlaps the Service CIDR {services}"
+                cause = f"spec.cidr {new.cidr} overlaps the Service CIDR {service_cidr}"
                 hint = f"Pods of Vpc {vpc} call Services there; take a range such as 10.80.0.0/24"
                 yield Refusal(
                     cause, hint, (Key("Vpc", vpc), *vpc_connectivity.connection_keys(objects, new.vpc))
@@ -86,23 +92,26 @@ def check_service_cidr_overlap(
 
 
 def find_subnet_in_service_cidr(
-    objects: Objects, places: Iterable[Key], installation: Installation, *, but: str = ""
+    objects: Objects, places: Iterable[Key], installation: Installation, *, except_vpc: str = ""
 ) -> OwnedCidr | None:
-    """Return a Subnet at `places` that overlaps a Service CIDR, or None. Subnets of the Vpc `but` are
+    """Return a Subnet at `places` that overlaps a Service CIDR, or None. Subnets of the Vpc `except_vpc` are
     skipped.
     """
-    for place, services in product(places, installation.service_cidrs):
-        for found in objects.ranges.overlapping(place, services):
-            if not found.is_pool and found.vpc != but:
-                return found
+    for place, service_cidr in product(places, installation.service_cidrs):
+        for owned in objects.ranges.overlapping(place, service_cidr):
+            if not owned.is_pool and owned.vpc != except_vpc:
+                return owned
     return None
 
 
 def _conflicting_cidrs(objects: Objects, new: OwnedCidr, places: Iterable[Key]) -> Iterator[OwnedCidr]:
+    """Yield the CIDRs of other objects that overlap `new`, in the Vpcs and TransitGatewayRouteTables
+    `places`. Two endpoint pools may overlap each other.
+    """
     for place in places:
-        for found in objects.ranges.overlapping(place, new.cidr):
-            if found.owner != new.owner and not (found.is_pool and new.is_pool):
-                yield found
+        for other in objects.ranges.overlapping(place, new.cidr):
+            if other.owner != new.owner and not (other.is_pool and new.is_pool):
+                yield other
 
 
 def _check_shadowed_services(
@@ -111,29 +120,31 @@ def _check_shadowed_services(
     """Refuse to connect `vpc` to the Vpcs at `places` if one side has a Subnet that overlaps a Service CIDR,
     and the other has Service routing. That Subnet would shadow the ClusterIPs that the other side calls.
     """
-    hint = "Vpcs whose Subnets overlap the Service CIDR cannot be connected to Vpcs that call Services"
-    found = None
+
+    def refusal(subnet: OwnedCidr, client_vpc: str, other_side: str) -> Refusal:
+        cause = f"{subnet} of Vpc {subnet.vpc} would hide Services from Pods of Vpc {client_vpc}"
+        hint = "Vpcs whose Subnets overlap the Service CIDR cannot be connected to Vpcs that call Services"
+        connections = vpc_connectivity.connection_keys(objects, other_side)
+        return Refusal(cause, hint, (subnet.owner, Key("Vpc", client_vpc), *connections))
+
+    # A Subnet of the other side may shadow the Services that `vpc` calls.
     if _has_service_routing(objects, vpc):
-        found = find_subnet_in_service_cidr(objects, places, installation, but=vpc)
-    if found is not None:
-        cause = f"{found} of Vpc {found.vpc} would hide Services from Pods of Vpc {vpc}"
-        yield Refusal(
-            cause, hint, (found.owner, Key("Vpc", vpc), *vpc_connectivity.connection_keys(objects, found.vpc))
-        )
+        their_subnet = find_subnet_in_service_cidr(objects, places, installation, except_vpc=vpc)
+        if their_subnet is not None:
+            yield refusal(their_subnet, client_vpc=vpc, other_side=their_subnet.vpc)
+            return
+
+    # Or a Subnet of `vpc` may shadow the Services that the other side calls.
+    own_subnet = find_subnet_in_service_cidr(objects, [Key("Vpc", vpc)], installation)
+    if own_subnet is None:
         return
-    own = find_subnet_in_service_cidr(objects, [Key("Vpc", vpc)], installation)
-    if own is not None:
-        others = (
-            other for place in places for other in vpc_connectivity.vpcs_at(objects, place) if other != vpc
-        )
-        other = next((other for other in others if _has_service_routing(objects, other)), None)
-        if other:
-            cause = f"{own} of Vpc {vpc} would hide Services from Pods of Vpc {other}"
-            yield Refusal(
-                cause, hint, (own.owner, Key("Vpc", other), *vpc_connectivity.connection_keys(objects, other))
-            )
+    for place in places:
+        for other_vpc in vpc_connectivity.vpcs_at(objects, place):
+            if other_vpc != vpc and _has_service_routing(objects, other_vpc):
+                yield refusal(own_subnet, client_vpc=other_vpc, other_side=other_vpc)
+                return
 
 
-def _has_service_routing(objects: Objects, vpc: str) -> bool:
-    found = objects.get(Vpc, vpc)
-    return found is not None and policy.has_service_routing(found.spec)
+def _has_service_routing(objects: Objects, vpc_name: str) -> bool:
+    vpc = objects.get(Vpc, vpc_name)
+    return vpc is not None and policy.has_service_routing(vpc.spec)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
@@ -27,23 +27,25 @@ _CHOOSE_ANOTHER: Final = "choose another range"
 
 
 def check_pod_and_node_overlap(
-    objects: Objects, what: str, cidr: IPv4Network, installation: Installation
+    objects: Objects, field_label: str, cidr: IPv4Network, installation: Installation
 ) -> Iterator[Refusal]:
     """Yield a Refusal if `cidr` overlaps a Pod CIDR of the cluster network, and one if it contains a node's
     address.
 
-    The caller warns or refuses with them. `what` precedes the CIDR in the messages, and says whose it is.
+    The caller warns or refuses with them. `field_label` precedes the CIDR in the messages, and says whose it
+    is.
     """
-    pods = next(filter(cidr.overlaps, installation.pod_cidrs), None)
-    if pods:
+    pod_cidr = next(filter(cidr.overlaps, installation.pod_cidrs), None)
+    if pod_cidr:
         yield Refusal(
-            f"{what} {cidr} overlaps the cluster's Pod range {pods}, {_CONSEQUENCE}", _CHOOSE_ANOTHER
+            f"{field_label} {cidr} overlaps the cluster's Pod range {pod_cidr}, {_CONSEQUENCE}",
+            _CHOOSE_ANOTHER,
         )
     for node in objects.all(Node):
-        for each in node.status.addresses:
+        for entry in node.status.addresses:
             with suppress(ValueError):  # a name, or IPv6
-                if IPv4Address(each.address) in cidr:
-                    cause = f"{what} {cidr} has the address {each.address} of {node}, {_CONSEQUENCE}"
+                if IPv4Address(entry.address) in cidr:
+                    cause = f"{field_label} {cidr} has the address {entry.address} of {node}, {_CONSEQUENCE}"
                     yield Refusal(cause, _CHOOSE_ANOTHER, (node.key,))
                     return
 
@@ -59,31 +61,41 @@ def check_subnet(objects: Objects, new: Subnet, installation: Installation) -> I
     cidr = new.spec.cidr
     if not tenancy.strict or tenancy.allow_subnet_overlap or new.spec.vpc == DEFAULT_VPC:
         return
-    found = chain(
+    refusals = chain(
         check_pod_and_node_overlap(objects, "spec.cidr", cidr, installation),
         _check_reserved_and_pool_overlap(objects, cidr, installation),
     )
-    for refusal in islice(found, 1):
+    refusal = next(refusals, None)
+    if refusal:
         yield refusal._replace(hint=f"{_CHOOSE_ANOTHER}, or have the operator set tenancy.allowSubnetOverlap")
 
 
-def check_reserved_overlap(what: str, cidr: IPv4Network, installation: Installation) -> Iterator[Refusal]:
-    """Like `check_pod_and_node_overlap`, for the Service CIDRs and for link-local and metadata ranges."""
-    services = installation.service_cidr_at(cidr)
-    if services:
-        yield Refusal(f"{what} {cidr} overlaps the Service CIDR {services}, {_CONSEQUENCE}", _CHOOSE_ANOTHER)
-    special = next(filter(cidr.overlaps, METADATA), None)
-    if special:
-        cause = f"{what} {cidr} overlaps the link-local or metadata range {special}, {_CONSEQUENCE}"
+def check_reserved_overlap(
+    field_label: str, cidr: IPv4Network, installation: Installation
+) -> Iterator[Refusal]:
+    """Yield a Refusal if `cidr` overlaps a Service CIDR, and one if it overlaps a link-local or metadata
+    range. `field_label` precedes the CIDR in the messages.
+    """
+    service_cidr = installation.service_cidr_at(cidr)
+    if service_cidr:
+        yield Refusal(
+            f"{field_label} {cidr} overlaps the Service CIDR {service_cidr}, {_CONSEQUENCE}", _CHOOSE_ANOTHER
+        )
+    metadata_range = next(filter(cidr.overlaps, METADATA), None)
+    if metadata_range:
+        cause = (
+            f"{field_label} {cidr} overlaps the link-local or metadata range {metadata_range}, {_CONSEQUENCE}"
+        )
         yield Refusal(cause, _CHOOSE_ANOTHER)
 
 
 def _check_reserved_and_pool_overlap(
     objects: Objects, cidr: IPv4Network, installation: Installation
 ) -> Iterator[Refusal]:
+    """Refuse a Subnet's CIDR that overlaps a reserved range, or the endpoint pool of Vpc `default`."""
     yield from check_reserved_overlap("spec.cidr", cidr, installation)
-    for found in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
-        if found.is_pool:
-            pool = f"the endpoint pool {found.cidr} of Vpc {DEFAULT_VPC}"
+    for owned in objects.ranges.overlapping(Key("Vpc", DEFAULT_VPC), cidr):
+        if owned.is_pool:
+            pool = f"the endpoint pool {owned.cidr} of Vpc {DEFAULT_VPC}"
             cause = f"spec.cidr {cidr} overlaps {pool}, {_CONSEQUENCE}"
-            yield Refusal(cause, because=(found.owner,))
+            yield Refusal(cause, because=(owned.owner,))

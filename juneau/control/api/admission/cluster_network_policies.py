@@ -27,32 +27,37 @@ _DOMAIN_NAME: Final = re.compile(rf"(\*\.)?{_LABEL}(\.{_LABEL})+\.?")
 
 
 def validate_cluster_network_policy(new: ClusterNetworkPolicy) -> Iterator[Refusal]:
+    """Refuse what the CRD of ClusterNetworkPolicy refuses on a cluster."""
     spec = new.spec
     if spec.tier not in tuple(Tier):
         yield Refusal(f"spec.tier: {spec.tier!r} is unknown", "write Admin or Baseline")
     if not 0 <= spec.priority <= 1000:
         yield Refusal(f"spec.priority: {spec.priority} is not between 0 and 1000")
     yield from _check_peer("spec.subject", spec.subject)
-    for direction, peers in (("ingress", "from"), ("egress", "to")):
+    for direction, peers_field in (("ingress", "from"), ("egress", "to")):
         rules = getattr(spec, direction)
-        yield from _check_length(f"spec.{direction}", rules or None)
+        if rules:  # a direction may have no rules
+            yield from _check_length(f"spec.{direction}", rules)
         for number, rule in enumerate(rules):
-            yield from _check_rule(f"spec.{direction}.{number}", peers, rule)
+            yield from _check_rule(f"spec.{direction}.{number}", peers_field, rule)
 
 
-def _check_rule(field: str, peers: str, rule: ClusterIngressRule | ClusterEgressRule) -> Iterator[Refusal]:
+def _check_rule(
+    field: str, peers_field: str, rule: ClusterIngressRule | ClusterEgressRule
+) -> Iterator[Refusal]:
+    """Validate the rule at the JSON path `field`. `peers_field` is "from" or "to"."""
     if rule.action not in tuple(Action):
         yield Refusal(f"{field}.action: {rule.action!r} is unknown", "write Accept, Deny or Pass")
     if len(rule.name) > 100:
         yield Refusal(f"{field}.name: has more than 100 characters")
-    yield from _check_length(f"{field}.{peers}", rule.peers)
+    yield from _check_length(f"{field}.{peers_field}", rule.peers)
     yield from _check_length(f"{field}.protocols", rule.protocols)
     for index, peer in enumerate(rule.peers):
-        yield from _check_peer(f"{field}.{peers}.{index}", peer)
+        yield from _check_peer(f"{field}.{peers_field}.{index}", peer)
     for index, protocol in enumerate(rule.protocols or ()):
         yield from _check_protocol(f"{field}.protocols.{index}", protocol)
-    has_names = any(each.destination_named_port for each in rule.protocols or ())
-    if has_names and not all(each.namespaces or each.pods for each in rule.peers):
+    has_named_ports = any(entry.destination_named_port for entry in rule.protocols or ())
+    if has_named_ports and not all(entry.namespaces or entry.pods for entry in rule.peers):
         yield Refusal(f"{field}: only Pods have a destinationNamedPort", "make two rules of it")
 
 
@@ -70,6 +75,7 @@ def _check_peer(field: str, peer: ClusterPods) -> Iterator[Refusal]:
 
 
 def _check_non_pod_peer(field: str, peer: ClusterEgressPeer) -> Iterator[Refusal]:
+    """Validate the `nodes`, `networks` and `domainNames` of the egress peer at the JSON path `field`."""
     if peer.nodes:
         yield from check_selector(f"{field}.nodes", peer.nodes)
     yield from _check_length(f"{field}.networks", peer.networks)
@@ -87,6 +93,9 @@ def _check_non_pod_peer(field: str, peer: ClusterEgressPeer) -> Iterator[Refusal
 
 
 def _is_cidr(text: str) -> bool:
+    """Return whether `text` is a CIDR without host bits. `ip_network` alone would also accept a
+    bare address.
+    """
     try:
         return text.endswith(f"/{ip_network(text).prefixlen}")
     except ValueError:
@@ -111,9 +120,10 @@ def _check_port(field: str, port: ClusterPort) -> Iterator[Refusal]:
         yield Refusal(f"{field}.range: needs 1 <= start < end <= 65535")
 
 
-def _check_exactly_one_field(field: str, given: StrictModel) -> Iterator[Refusal]:
-    if sum(value is not None for _, value in given) != 1:
-        names = ", ".join(str(each.alias) for each in type(given).model_fields.values())
+def _check_exactly_one_field(field: str, model: StrictModel) -> Iterator[Refusal]:
+    """Refuse the object at the JSON path `field` unless exactly one of its fields is set."""
+    if sum(value is not None for _, value in model) != 1:
+        names = ", ".join(str(model_field.alias) for model_field in type(model).model_fields.values())
         yield Refusal(f"{field}: needs exactly one of {names}")
 
 

@@ -20,6 +20,9 @@ _CHOOSE_ANOTHER: Final = "choose an unused address that can be added to a node's
 
 
 def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+    """Refuse duplicates in `spec.egressAddresses`, and added addresses that are not free or exceed the
+    cluster's limit.
+    """
     addresses = new.spec.egress_addresses
     if len(set(addresses)) < len(addresses):
         yield Refusal("spec.egressAddresses has an address twice", "remove one of the two")
@@ -36,13 +39,16 @@ def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Install
         for refusal in _check_address_is_free(objects, address, new.name, installation):
             yield refusal._replace(cause=f"spec.egressAddresses: {refusal.cause}")
 
-    of_others = sum(len(vpc.spec.egress_addresses) for vpc in objects.all(Vpc) if vpc.name != new.name)
-    if of_others + len(addresses) > MAX_PER_CLUSTER:
-        cause = f"spec.egressAddresses: a cluster can have {MAX_PER_CLUSTER}, and other Vpcs have {of_others}"
+    others_count = sum(len(vpc.spec.egress_addresses) for vpc in objects.all(Vpc) if vpc.name != new.name)
+    if others_count + len(addresses) > MAX_PER_CLUSTER:
+        cause = (
+            f"spec.egressAddresses: a cluster can have {MAX_PER_CLUSTER}, and other Vpcs have {others_count}"
+        )
         yield Refusal(cause, "remove one that no NATGateway uses")
 
 
 def check_gateway(objects: Objects, gateway: NATGateway, installation: Installation) -> Iterator[Refusal]:
+    """Refuse a NATGateway whose `egressAddress` is in use elsewhere, or is not assigned to its Vpc."""
     address = gateway.spec.egress_address
     vpc = objects.get(Vpc, gateway.spec.vpc)
     if address is None or vpc is None:
@@ -59,6 +65,7 @@ def check_gateway(objects: Objects, gateway: NATGateway, installation: Installat
 def _check_address_is_free(
     objects: Objects, address: IPv4Address, vpc: str, installation: Installation
 ) -> Iterator[Refusal]:
+    """Refuse an egress address for `vpc` that is in a reserved range, or belongs to another Vpc or a node."""
     reserved = {
         "reserved for a special use, such as loopback or multicast": egress_destinations.SPECIAL,
         AddressOwner.PODS.value: installation.pod_cidrs,
@@ -83,11 +90,15 @@ def primary_addresses(node: Node) -> set[str]:
     """Return a Node's first InternalIP and ExternalIP. Clouds also list its secondary addresses,
     after those.
     """
-    external = (entry.address for entry in node.status.addresses if entry.type == "ExternalIP")
-    return {node.internal_ip, next((address for address in external if ":" not in address), "")}
+    external_ips = (entry.address for entry in node.status.addresses if entry.type == "ExternalIP")
+    first_external_ipv4 = next((address for address in external_ips if ":" not in address), "")
+    return {node.internal_ip, first_external_ipv4}
 
 
 def warnings(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refusal]:
+    """Warn if the HTTP proxy bypasses a NATGateway's egress address, or if a Vpc lacks the egress address
+    that one of its gateways names.
+    """
     vpc = new if isinstance(new, Vpc) else objects.get(Vpc, new.spec.vpc)
     if vpc is None:
         return
@@ -106,6 +117,9 @@ def warnings(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refus
 
 
 def _warn_if_proxy_bypasses_gateway(gateway: NATGateway, networks: list[Vpc | Subnet]) -> Iterator[Refusal]:
+    """Warn of the first of these Vpcs and Subnets that enables the HTTP proxy, whose connections do not use
+    the gateway's egress address.
+    """
     for network in networks:
         if network.spec.virtual_services.get("proxy", {}).get("enabled"):
             address = gateway.spec.egress_address

@@ -25,6 +25,7 @@ from juneau.model.cluster import DEFAULT_VPC
 def validate_endpoint(
     objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, installation: Installation
 ) -> Iterator[Refusal]:
+    """Yield the reasons against creating or updating a VpcEndpoint. `old` is None for a creation."""
     vpc = objects.get(Vpc, new.spec.vpc) if old is None else None
     if vpc is not None and vpc.spec.endpoint_pool is None:
         hint = "add one with its cidrs to the Vpc first"
@@ -38,29 +39,35 @@ def validate_endpoint(
 
 
 def _check_requested_address(objects: Objects, new: VpcEndpoint) -> Iterator[Refusal]:
+    """Refuse a VpcEndpoint's `spec.address` that is outside its Vpc's pool, or that another endpoint uses for
+    itself or for a Pod.
+    """
     address = new.spec.address
     vpc = objects.get(Vpc, new.spec.vpc)
     where = f"spec.address {address}"
-    another = "choose another, or leave it out"
+    hint = "choose another, or leave it out"
     if vpc is not None and vpc.spec.endpoint_pool is not None:
         pool = vpc.spec.endpoint_pool
         values = endpoint_values(pool.cidrs)
         if not values.can_allocate(AllocationValue(ip=address)):
             cidrs = ", ".join(map(str, pool.cidrs))
-            yield Refusal(f"{where}: not a usable address of {vpc}'s pool {cidrs}", another, (vpc.key,))
+            yield Refusal(f"{where}: not a usable address of {vpc}'s pool {cidrs}", hint, (vpc.key,))
     for other in objects.endpoints_at(new.spec.vpc, address):
         if other.name != new.name and not other.is_deleted:
-            yield Refusal(f"{where}: taken by {other}", another, (other.key,))
+            yield Refusal(f"{where}: taken by {other}", hint, (other.key,))
     for other in objects.referring(VpcEndpoint, Key("Vpc", new.spec.vpc)):
-        for each in other.status.pod_addresses:
-            if each.address == address and each.freed_at is None and not other.is_deleted:
-                yield Refusal(f"{where}: taken by {other} for a Pod", another, (other.key,))
+        for pod_address in other.status.pod_addresses:
+            if pod_address.address == address and pod_address.freed_at is None and not other.is_deleted:
+                yield Refusal(f"{where}: taken by {other} for a Pod", hint, (other.key,))
 
 
 def validate_peering(
     objects: Objects, new: VpcPeering, old: VpcPeering | None, installation: Installation
 ) -> Iterator[Refusal]:
-    if old is not None:
+    """Refuse a new VpcPeering that names Vpc `default`, repeats another peering, or joins
+    overlapping CIDRs.
+    """
+    if old is not None:  # its spec is immutable
         return
     one, other = new.spec.vpcs
     yield from _refuse_default_vpc(*new.spec.vpcs)
@@ -68,9 +75,11 @@ def validate_peering(
         yield Refusal(f"spec.vpcs: both are Vpc {one}", "name two different Vpcs")
         return
     peerings = objects.referring(VpcPeering, Key("Vpc", one))
-    same = next((each for each in peerings if each.spec.peer_of(one) == other), None)
-    if same is not None:
-        yield Refusal(f"{same} connects Vpc {one} and Vpc {other} already", f"use {same}", (same.key,))
+    duplicate = next((peering for peering in peerings if peering.spec.peer_of(one) == other), None)
+    if duplicate is not None:
+        yield Refusal(
+            f"{duplicate} connects Vpc {one} and Vpc {other} already", f"use {duplicate}", (duplicate.key,)
+        )
     else:
         yield from cidr_overlaps.check_connection(objects, one, [Key("Vpc", other)], installation)
 
@@ -87,6 +96,9 @@ def validate_attachment(
     old: TransitGatewayAttachment | None,
     installation: Installation,
 ) -> Iterator[Refusal]:
+    """Refuse a TransitGatewayAttachment that repeats another, uses tables that are missing or belong to
+    another gateway, or joins overlapping CIDRs.
+    """
     gateway = new.spec.transit_gateway
     yield from _refuse_default_vpc(new.spec.vpc)
     if old is None:
@@ -94,15 +106,15 @@ def validate_attachment(
             if other.spec.transit_gateway == gateway:
                 cause = f"{other} connects Vpc {new.spec.vpc} to TransitGateway {gateway} already"
                 yield Refusal(cause, f"change {other} instead", (other.key,))
-    added = sorted(new.tables - (old.tables if old else frozenset()))
-    yield from check_tables_belong_to_gateway(objects, gateway, added)
-    for key in added:
+    added_tables = sorted(new.tables - (old.tables if old else frozenset()))
+    yield from check_tables_belong_to_gateway(objects, gateway, added_tables)
+    for key in added_tables:
         if key.name != gateway:  # the gateway's controller creates a table of its own name
             field = "spec.association" if key.name == new.association else "spec.propagations"
-            unusable = check_exists(objects, field, key)
-            if unusable:
-                yield unusable
-    yield from cidr_overlaps.check_connection(objects, new.spec.vpc, added, installation)
+            refusal = check_exists(objects, field, key)
+            if refusal:
+                yield refusal
+    yield from cidr_overlaps.check_connection(objects, new.spec.vpc, added_tables, installation)
 
 
 def check_tables_belong_to_gateway(
@@ -118,6 +130,7 @@ def check_tables_belong_to_gateway(
 def validate_transit_gateway(
     objects: Objects, new: TransitGateway, old: TransitGateway | None, _: Installation
 ) -> Iterator[Refusal]:
+    """Refuse a new TransitGateway if another gateway's table has its name, which its default table needs."""
     table = objects.get(TransitGatewayRouteTable, new.name) if old is None else None
     if table is not None and table.spec.transit_gateway != new.name:
         owner = table.spec.transit_gateway
@@ -128,6 +141,7 @@ def validate_transit_gateway(
 def validate_transit_table(
     objects: Objects, new: TransitGatewayRouteTable, old: TransitGatewayRouteTable | None, _: Installation
 ) -> Iterator[Refusal]:
-    other = objects.get(TransitGateway, new.name) if old is None else None
-    if other is not None and other.name != new.spec.transit_gateway:
-        yield Refusal(f"the default table of {other} has this name", "choose another name", (other.key,))
+    """Refuse a new table with the name of another TransitGateway, whose default table needs that name."""
+    gateway = objects.get(TransitGateway, new.name) if old is None else None
+    if gateway is not None and gateway.name != new.spec.transit_gateway:
+        yield Refusal(f"the default table of {gateway} has this name", "choose another name", (gateway.key,))

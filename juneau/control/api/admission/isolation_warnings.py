@@ -42,7 +42,9 @@ _CONSUMERS: Final = ANNOTATION + CONSUMERS
 _POD_SECURITY: Final = "pod-security.kubernetes.io/enforce"
 
 
-def find_warnings(objects: Objects, new: Resource, old: Resource | None, rules: Tenancy) -> Iterator[Refusal]:
+def find_warnings(
+    objects: Objects, new: Resource, old: Resource | None, tenancy_settings: Tenancy
+) -> Iterator[Refusal]:
     """Yield a warning for each way in which a change may weaken isolation by mistake. `new` is the object
     after mutation.
     """
@@ -55,24 +57,31 @@ def find_warnings(objects: Objects, new: Resource, old: Resource | None, rules: 
             yield from _warn_of_empty_annotation(new, old, "vpc")
             yield from _warn_of_empty_consumer_list(new, old if isinstance(old, Service) else None)
         case Namespace():
-            yield from _namespace_warnings(objects, new, old if isinstance(old, Namespace) else None, rules)
+            yield from _namespace_warnings(
+                objects, new, old if isinstance(old, Namespace) else None, tenancy_settings
+            )
         case Vpc() | Subnet() if (
-            rules.strict and _selects_all_namespaces(new) and not _selects_all_namespaces(old)
+            tenancy_settings.strict and _selects_all_namespaces(new) and not _selects_all_namespaces(old)
         ):
             cause = "spec.allowedNamespaces is empty, so it selects every namespace"
             yield Refusal(cause, "with tenancy.strict, leave it out to admit only labelled namespaces")
 
 
 def _namespace_warnings(
-    objects: Objects, new: Namespace, old: Namespace | None, rules: Tenancy
+    objects: Objects, new: Namespace, old: Namespace | None, tenancy_settings: Tenancy
 ) -> Iterator[Refusal]:
+    """Warn of changes to a Namespace's labels that may weaken the isolation of its Pods."""
     yield from _warn_of_misspelt_keys(new, old)
     lost_label = tenancy.check_label_not_lost(new, old)
     if lost_label:
         yield lost_label
     if old is not None:
         yield from _warn_if_no_longer_excluded(objects, new, old)
-    if rules.strict and _is_confined_but_privileged(new) and not (old and _is_confined_but_privileged(old)):
+    if (
+        tenancy_settings.strict
+        and _is_confined_but_privileged(new)
+        and not (old and _is_confined_but_privileged(old))
+    ):
         cause = f"label {_POD_SECURITY} is not baseline or restricted, so Pods may leave their Subnet"
         yield Refusal(cause, "set it, unless that is the default of the cluster")
 
@@ -81,36 +90,45 @@ def _warn_of_misspelt_keys(new: Resource, old: Resource | None) -> Iterator[Refu
     """Warn of each added label or annotation whose key resembles one of juneau's, but lacks its exact prefix.
     Another rule refuses unknown keys that have the prefix.
     """
-    known = (*ANNOTATIONS.get(new.kind, ()), *LABELS.get(new.kind, ()))
-    names = {*new.metadata.labels, *new.metadata.annotations}
+    known_keys = (*ANNOTATIONS.get(new.kind, ()), *LABELS.get(new.kind, ()))
+    added_names = {*new.metadata.labels, *new.metadata.annotations}
     if old is not None:
-        names -= {*old.metadata.labels, *old.metadata.annotations}
-    suspects = (name for name in sorted(names) if _OUR_WORDS.search(name) and not name.startswith(ANNOTATION))
+        added_names -= {*old.metadata.labels, *old.metadata.annotations}
+    suspects = (
+        name for name in sorted(added_names) if _OUR_WORDS.search(name) and not name.startswith(ANNOTATION)
+    )
     for name in islice(suspects, _MAX_COMPARED_KEYS):
-        meant = next((key for key in known if _resembles(name.lower(), key)), "")
-        if meant:
-            what = "label" if new.kind in LABELS else "annotation"
-            yield Refusal(f"{name} has no effect", f"did you mean the {what} {ANNOTATION}{meant}?")
+        intended_key = next((key for key in known_keys if _resembles(name.lower(), key)), "")
+        if intended_key:
+            key_type = "label" if new.kind in LABELS else "annotation"
+            yield Refusal(f"{name} has no effect", f"did you mean the {key_type} {ANNOTATION}{intended_key}?")
 
 
 def _resembles(name: str, key: str) -> bool:
+    """Return whether the label or annotation `name` looks like a misspelling of juneau's `key` with its
+    prefix.
+    """
     return (
         name.endswith(f"/{key}") or SequenceMatcher(None, name, ANNOTATION + key).ratio() >= _MIN_SIMILARITY
     )
 
 
 def _warn_of_empty_annotation(new: Pod | Service, old: Resource | None, key: str) -> Iterator[Refusal]:
+    """Warn if a new Pod or Service has juneau's annotation `key` without a value, as an unset template
+    variable gives.
+    """
     if old is None and new.metadata.annotations.get(ANNOTATION + key) == "":
         cause = f"annotation {ANNOTATION}{key} is empty, so the {new.kind} is in the cluster network"
         yield Refusal(cause, "give it a name, or leave it out")
 
 
 def _warn_of_empty_consumer_list(new: Service, old: Service | None) -> Iterator[Refusal]:
+    """Warn if a shared Service's list of allowed consumers is present but empty, which allows every Vpc."""
     text = new.metadata.annotations.get(_CONSUMERS)
     if text is None or new.allowed_consumers or not new.shared:
         return
     if old is not None and old.shared and old.metadata.annotations.get(_CONSUMERS) == text:
-        return
+        return  # the author was warned when this list was written
     cause = f"annotation {_CONSUMERS} names no Vpc, so the Service is open to every Vpc with consume"
     yield Refusal(cause, f"to share it with none, remove {ANNOTATION}shared-service")
 
@@ -120,22 +138,28 @@ def _warn_if_no_longer_excluded(objects: Objects, new: Namespace, old: Namespace
     NotIn or DoesNotExist expression excluded was removed or changed.
     """
     labels = new.labels
-    lost = {key for key, value in old.labels.items() if labels.get(key) != value}
-    places: list[Vpc | Subnet] = [*objects.all(Vpc), *objects.all(Subnet)] if lost else []
-    for place in places:
-        selector = place.spec.allowed_namespaces
+    if old.labels.items() <= labels.items():  # no label was removed or changed
+        return
+
+    networks: list[Vpc | Subnet] = [*objects.all(Vpc), *objects.all(Subnet)]
+    for network in networks:
+        selector = network.spec.allowed_namespaces
         if selector is None or not selector.matches(labels):
             continue
-        for each in selector.match_expressions:
-            if each.operator in ("NotIn", "DoesNotExist") and not each.matches(old.labels):
-                cause = f"its label {each.key} no longer excludes it from spec.allowedNamespaces of {place}"
-                yield Refusal(cause, because=(place.key,))
+        for expression in selector.match_expressions:
+            if expression.operator in ("NotIn", "DoesNotExist") and not expression.matches(old.labels):
+                label = expression.key
+                cause = f"its label {label} no longer excludes it from spec.allowedNamespaces of {network}"
+                yield Refusal(cause, because=(network.key,))
 
 
 def _is_confined_but_privileged(namespace: Namespace) -> bool:
+    """Return whether the namespace is assigned to a Subnet, but no Pod Security label keeps its Pods from
+    leaving it, for example with hostNetwork.
+    """
     return namespace.is_confined and namespace.labels.get(_POD_SECURITY) not in ("baseline", "restricted")
 
 
-def _selects_all_namespaces(place: Resource | None) -> bool:
-    selector = place.spec.allowed_namespaces if isinstance(place, Vpc | Subnet) else None
+def _selects_all_namespaces(network: Resource | None) -> bool:
+    selector = network.spec.allowed_namespaces if isinstance(network, Vpc | Subnet) else None
     return selector is not None and selector.is_empty

@@ -19,10 +19,12 @@ from juneau.model.netpol.semantics import NAME_LABEL
 
 
 def warnings(objects: Objects, deleted: Resource) -> Iterator[Refusal]:
+    """Warn of each object that gives or gets access by the name of `deleted`, and outlives it."""
     for grant, relation in _find_grants(objects, deleted):
         if not _is_deleted_too(objects, grant, deleted):
             cause = f"{grant} still {relation}, which will hold for the next {deleted.kind} of this name"
-            # Without `because`: a failure to read the grant again would refuse the deletion.
+            # The grant is not listed in `Refusal.because`. A webhook would read it again, and refuse the
+            # deletion if that failed.
             yield Refusal(cause, "change or delete it, unless you want that")
 
 
@@ -51,6 +53,7 @@ def _find_grants(objects: Objects, deleted: Resource) -> Iterator[tuple[Resource
 
 
 def _allows_by_name(network: Vpc | Subnet, namespace: Namespace) -> bool:
+    """Return whether `spec.allowedNamespaces` selects the namespace, and would not if it had another name."""
     selector = network.spec.allowed_namespaces
     if selector is None or not selector.matches(namespace.labels):
         return False
@@ -60,7 +63,7 @@ def _allows_by_name(network: Vpc | Subnet, namespace: Namespace) -> bool:
 def _is_deleted_too(objects: Objects, grant: Resource, deleted: Resource) -> bool:
     """Return whether `grant` or its namespace is being deleted, or is in the Helm release of `deleted`."""
     release = helm_release(deleted)
-    for each in filter(None, (grant, objects.get(Namespace, grant.namespace))):
-        if each.is_deleted or (release and helm_release(each) == release):
+    for resource in filter(None, (grant, objects.get(Namespace, grant.namespace))):
+        if resource.is_deleted or (release and helm_release(resource) == release):
             return True
     return False

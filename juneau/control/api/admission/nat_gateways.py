@@ -27,6 +27,9 @@ allowlist. With more, the comparison and its warnings are skipped, which bounds 
 def validate_nat_gateway(
     objects: Objects, new: NATGateway, _old: NATGateway | None, installation: Installation
 ) -> Iterator[Refusal]:
+    """Refuse a NATGateway in Vpc `default`, with private CIDRs that the operator has not allowed, or with an
+    unusable egress address.
+    """
     if new.spec.vpc == DEFAULT_VPC:
         cause = f"Vpc {DEFAULT_VPC} is the cluster network, whose egress does not pass through juneau"
         yield Refusal(cause, "name another Vpc")
@@ -41,13 +44,13 @@ def warn_of_ineffective_cidrs(new: NATGateway, installation: Installation) -> It
     """Yield a warning for each CIDR in `spec.allowedPrivateCIDRs` that has no effect, because it is public or
     is always blocked.
     """
-    never = [
+    always_blocked = [
         *(BlockedCidr(cidr, AddressOwner.SPECIAL) for cidr in egress_destinations.SPECIAL),
         *(BlockedCidr(cidr, AddressOwner.PODS) for cidr in installation.pod_cidrs),
         *(BlockedCidr(cidr, AddressOwner.SERVICES) for cidr in installation.service_cidrs),
     ]
     for cidr in new.spec.allowed_private_cidrs:
-        owner = _blocking_owner(never, cidr)
+        owner = _blocking_owner(always_blocked, cidr)
         if owner:
             yield Refusal(f"{_FIELD}: {cidr} stays blocked, because it is {owner.value}", "leave it out")
         elif not any(map(cidr.overlaps, egress_destinations.PRIVATE)):
@@ -81,15 +84,15 @@ def warn_of_differing_allowlists(objects: Objects, new: NATGateway | Vpc | Subne
     if vpc is None:
         return
     owner = new if isinstance(new, Subnet) else vpc
-    listed = owner.spec.virtual_services.get("dns", {}).get("allow")
-    if not isinstance(listed, list):
+    dns_allowlist = owner.spec.virtual_services.get("dns", {}).get("allow")
+    if not isinstance(dns_allowlist, list):
         return  # without an allowlist, every name resolves
 
-    lists = _allowed_domains_per_gateway(objects, vpc, new)
-    if sum(len(each or ()) for each in lists) > _MAX_COMPARED:
+    gateway_lists = _allowed_domains_per_gateway(objects, vpc, new)
+    if sum(len(domains or ()) for domains in gateway_lists) > _MAX_COMPARED:
         return  # a warning is not worth delaying the admission of other objects
-    reachable = _normalize_patterns(name for each in lists for name in each or ())
-    resolvable = _normalize_patterns(listed)
+    reachable = _normalize_patterns(name for domains in gateway_lists for name in domains or ())
+    resolvable = _normalize_patterns(dns_allowlist)
 
     # A Subnet's settings override those of its Vpc.
     dns = {**vpc.spec.virtual_services.get("dns", {}), **owner.spec.virtual_services.get("dns", {})}
@@ -102,7 +105,7 @@ def warn_of_differing_allowlists(objects: Objects, new: NATGateway | Vpc | Subne
             cause = f"the DNS allowlist of {owner} lacks {names}, which a NATGateway allows"
             yield Refusal(cause, "to keep one list, set spec.virtualServices.dns.allowFromGateways: true")
 
-    has_other_uses = not lists or None in lists or proxy.get("enabled") or dns.get("forward")
+    has_other_uses = not gateway_lists or None in gateway_lists or proxy.get("enabled") or dns.get("forward")
     if not has_other_uses:
         names = _describe_unmatched(resolvable, reachable)
         if names:
@@ -116,14 +119,15 @@ def _allowed_domains_per_gateway(
     """Return `allowedDomains` of each gateway of the Vpc, as they will be once `new` is stored. None stands
     for a gateway that does not restrict domains.
     """
-    gateways = {each.name: each for each in objects.referring(NATGateway, vpc)}
+    gateways = {gateway.name: gateway for gateway in objects.referring(NATGateway, vpc)}
     if isinstance(new, NATGateway):
         gateways[new.name] = new
-    return [each.spec.allowed_domains for each in gateways.values()]
+    return [gateway.spec.allowed_domains for gateway in gateways.values()]
 
 
 def _normalize_patterns(entries: Iterable[object]) -> set[str]:
-    return {str(each).partition(":")[0].lower().removesuffix(".") for each in entries}
+    """Return domain patterns in a form that can be compared: in lower case, without `:PORT` and final dot."""
+    return {str(entry).partition(":")[0].lower().removesuffix(".") for entry in entries}
 
 
 def _describe_unmatched(patterns: set[str], others: set[str]) -> str:
@@ -132,28 +136,41 @@ def _describe_unmatched(patterns: set[str], others: set[str]) -> str:
 
     A partial overlap is not reported, because a narrower list may be intended.
     """
-    above_others = {wider for each in others - patterns for wider in patterns_matching(each)}
-    found = sorted(each for each in patterns - above_others if others.isdisjoint(patterns_matching(each)))
-    more = ", …" if len(found) > _MAX_LISTED_NAMES else ""
-    return ", ".join(found[:_MAX_LISTED_NAMES]) + more
+    # `patterns_matching` gives a pattern itself, and the wildcards that cover it.
+    covering_others = {wider for other in others - patterns for wider in patterns_matching(other)}
+    unmatched = []
+    for pattern in sorted(patterns - covering_others):
+        is_covered = not others.isdisjoint(patterns_matching(pattern))
+        if not is_covered:
+            unmatched.append(pattern)
+
+    ellipsis = ", …" if len(unmatched) > _MAX_LISTED_NAMES else ""
+    return ", ".join(unmatched[:_MAX_LISTED_NAMES]) + ellipsis
 
 
-def _blocking_owner(never: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:
-    return next((each.owner for each in never if cidr.subnet_of(each.cidr)), None)
+def _blocking_owner(always_blocked: list[BlockedCidr], cidr: IPv4Network) -> AddressOwner | None:
+    """Return whose addresses `cidr` has, such as the Pods', if it is inside a blocked range;
+    otherwise None.
+    """
+    return next((blocked.owner for blocked in always_blocked if cidr.subnet_of(blocked.cidr)), None)
 
 
-def vpc_mismatch_message(table: RouteTable, found: NATGateway) -> str:
-    """Return why the routes of `table` cannot use the gateway `found`, or "" if they share a Vpc."""
-    if found.spec.vpc == table.spec.vpc:
+def vpc_mismatch_message(table: RouteTable, gateway: NATGateway) -> str:
+    """Return why the routes of `table` cannot use the gateway `gateway`, or "" if they share a Vpc."""
+    if gateway.spec.vpc == table.spec.vpc:
         return ""
-    return f"{found} belongs to Vpc {found.spec.vpc}, not to Vpc {table.spec.vpc}"
+    return f"{gateway} belongs to Vpc {gateway.spec.vpc}, not to Vpc {table.spec.vpc}"
 
 
 def check_routes(objects: Objects, new: RouteTable, old: RouteTable | None) -> Iterator[Refusal]:
-    known = set(old.spec.routes if old else ())
+    """Refuse each added route whose NATGateway belongs to another Vpc than the RouteTable."""
+    old_routes = set(old.spec.routes if old else ())
     for route in new.spec.routes:
-        is_new = route.via.type == "natGateway" and route not in known
-        found = objects.get(NATGateway, route.via.nat_gateway) if is_new else None
-        cause = vpc_mismatch_message(new, found) if found else ""
-        if found is not None and cause:
-            yield Refusal(f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", (found.key,))
+        if route.via.type != "natGateway" or route in old_routes:
+            continue
+        gateway = objects.get(NATGateway, route.via.nat_gateway)
+        if gateway is None:  # it may be created later; until then the route is a blackhole
+            continue
+        cause = vpc_mismatch_message(new, gateway)
+        if cause:
+            yield Refusal(f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", (gateway.key,))

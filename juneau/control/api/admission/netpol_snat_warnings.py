@@ -40,97 +40,124 @@ This is needed only if the policy's namespace is not assigned to a Vpc as a whol
 _MAX_LISTED_PORTS: Final = 8
 
 
-def _snat_subnet(objects: Objects, vpc: str) -> Subnet | None:
+def _snat_subnet(objects: Objects, vpc_name: str) -> Subnet | None:
     """Return the Subnet into which connections from outside a Vpc are SNATed, or None if the Vpc has none."""
-    found = objects.get(Vpc, vpc) if vpc != DEFAULT_VPC else None
-    return objects.get(Subnet, found.spec.nat_source_subnet) if found else None
+    vpc = objects.get(Vpc, vpc_name) if vpc_name != DEFAULT_VPC else None
+    return objects.get(Subnet, vpc.spec.nat_source_subnet) if vpc else None
 
 
-def warn_of_unmatched_clients(objects: Objects, given: NetworkPolicy) -> Iterator[Refusal]:
-    if "Ingress" not in given.spec.directions:
+def warn_of_unmatched_clients(objects: Objects, policy: NetworkPolicy) -> Iterator[Refusal]:
+    """Warn of each ingress rule whose namespaceSelector may be meant for clients outside the Vpc. These are
+    SNATed, so no selector matches them. There is no warning if a policy already allows the SNAT Subnet.
+    """
+    if "Ingress" not in policy.spec.directions:
         return
-    for vpc in _vpcs_of_selected_pods(objects, given):
-        subnet = _snat_subnet(objects, vpc)
-        if subnet is None or _is_ingress_allowed_from(objects, given, subnet.spec.cidr):
+    for vpc in _vpcs_of_selected_pods(objects, policy):
+        snat_subnet = _snat_subnet(objects, vpc)
+        if snat_subnet is None or _is_ingress_allowed_from(objects, policy, snat_subnet.spec.cidr):
             continue
-        for index, rule in enumerate(given.spec.ingress):
+        for index, rule in enumerate(policy.spec.ingress):
             selectors = (peer.namespace_selector for peer in rule.peers if peer.namespace_selector)
             if not all(
-                _names_only_namespaces_of_vpc(objects, each, given.namespace, vpc) for each in selectors
+                _names_only_namespaces_of_vpc(objects, selector, policy.namespace, vpc)
+                for selector in selectors
             ):
-                yield _unmatched_rule_warning(index, rule, subnet)
+                yield _unmatched_rule_warning(index, rule, snat_subnet)
                 yield from _warn_of_caller_addresses(objects, vpc)
 
 
-def _unmatched_rule_warning(index: int, rule: IngressRule, subnet: Subnet) -> Refusal:
+def _unmatched_rule_warning(index: int, rule: IngressRule, snat_subnet: Subnet) -> Refusal:
+    """Return the warning about the ingress rule at `index`, with a rule to add that allows the SNAT
+    Subnet.
+    """
     cause = (
         f"spec.ingress[{index}]: no namespaceSelector matches an ingress controller or another client"
-        f" outside Vpc {subnet.spec.vpc}, because they are SNATed into {subnet.spec.cidr}"
+        f" outside Vpc {snat_subnet.spec.vpc}, because they are SNATed into {snat_subnet.spec.cidr}"
     )
-    is_long = len(rule.ports) > _MAX_LISTED_PORTS
-    ports = () if is_long else (port.model_dump(by_alias=True) for port in rule.ports)
-    hint = f"to allow them all, add the rule {format_ingress_rule(subnet.spec.cidr, ports)}"
-    if is_long:
+    has_many_ports = len(rule.ports) > _MAX_LISTED_PORTS
+    ports = () if has_many_ports else (port.model_dump(by_alias=True) for port in rule.ports)
+    hint = f"to allow them all, add the rule {format_ingress_rule(snat_subnet.spec.cidr, ports)}"
+    if has_many_ports:
         hint += ", with the same ports"
     return Refusal(cause, hint)
 
 
-def _warn_of_caller_addresses(objects: Objects, name: str) -> Iterator[Refusal]:
-    vpc = objects.get(Vpc, name)
+def _warn_of_caller_addresses(objects: Objects, vpc_name: str) -> Iterator[Refusal]:
+    """Yield an addition to the warning that suggests a rule for the SNAT Subnet, if the Vpc has caller
+    addresses, which are outside that Subnet.
+    """
+    vpc = objects.get(Vpc, vpc_name)
     if vpc is not None and vpc.spec.caller_addresses:
         cause = "behind a Service with caller addresses, that rule does not match Pods of other Vpcs"
         yield Refusal(cause, "allow each tenant with an ipBlock for its caller range: kubectl get vpcs")
 
 
-def _vpc_of_subnet(objects: Objects, subnet: str) -> str:
-    found = objects.get(Subnet, subnet)
-    return found.spec.vpc if found else DEFAULT_VPC
+def _vpc_of_subnet(objects: Objects, subnet_name: str) -> str:
+    subnet = objects.get(Subnet, subnet_name)
+    return subnet.spec.vpc if subnet else DEFAULT_VPC
 
 
 def _vpc_of_namespace(objects: Objects, name: str) -> str:
-    found = objects.get(Namespace, name)
-    return _vpc_of_subnet(objects, found.subnet) if found else DEFAULT_VPC
+    namespace = objects.get(Namespace, name)
+    return _vpc_of_subnet(objects, namespace.subnet) if namespace else DEFAULT_VPC
 
 
-def _vpcs_of_selected_pods(objects: Objects, given: NetworkPolicy) -> list[str]:
-    vpc = _vpc_of_namespace(objects, given.namespace)
+def _vpcs_of_selected_pods(objects: Objects, policy: NetworkPolicy) -> list[str]:
+    """Return the names of the Vpcs in which a policy applies: that of its namespace or, if the namespace is
+    assigned to none, those of the Pods that it selects.
+    """
+    vpc = _vpc_of_namespace(objects, policy.namespace)
     if vpc != DEFAULT_VPC:
         return [vpc]
-    selector = policy_of(given).selector
-    interfaces = objects.inside(NetworkInterface, given.namespace)
-    selected = (each for each in interfaces[:_MAX_EXAMINED_PODS] if selector.matches(each.status.pod_labels))
-    return sorted({_vpc_of_subnet(objects, each.spec.subnet) for each in selected})
-
-
-def _names_only_namespaces_of_vpc(objects: Objects, selector: PolicySelector, own: str, vpc: str) -> bool:
-    """Return whether a selector lists namespaces by name, and each of them is the namespace `own` or has a
-    label that names a Subnet of `vpc`.
-    """
-    lists = [
-        each.values for each in selector.match_expressions if (each.key, each.operator) == (NAME_LABEL, "In")
-    ]
-    name = selector.match_labels.get(NAME_LABEL)
-    if name:
-        lists.append((name,))
-    return any(
-        all(each == own or _vpc_of_namespace(objects, each) == vpc for each in names) for names in lists
+    selector = policy_of(policy).selector
+    interfaces = objects.inside(NetworkInterface, policy.namespace)
+    selected = (
+        interface
+        for interface in interfaces[:_MAX_EXAMINED_PODS]
+        if selector.matches(interface.status.pod_labels)
     )
+    return sorted({_vpc_of_subnet(objects, interface.spec.subnet) for interface in selected})
 
 
-def _is_ingress_allowed_from(objects: Objects, given: NetworkPolicy, cidr: IPv4Network) -> bool:
-    """Return whether `given`, or another policy of its namespace with the same or an empty podSelector,
-    allows ingress from `cidr` at some port.
-
-    CIDRs are compared as text, because parsing all of them would be slow.
+def _names_only_namespaces_of_vpc(
+    objects: Objects, selector: PolicySelector, own_namespace: str, vpc: str
+) -> bool:
+    """Return whether a selector lists namespaces by name, and each of them is `own_namespace` or has a label
+    that names a Subnet of `vpc`.
     """
-    covering = {str(cidr.supernet(new_prefix=length)) for length in range(cidr.prefixlen + 1)}
-    others = (each for each in objects.inside(NetworkPolicy, given.namespace) if each.name != given.name)
-    for spec in (each.spec for each in (given, *others)):
-        if "Ingress" in spec.directions and spec.pod_selector in (given.spec.pod_selector, PolicySelector()):
-            for rule in spec.ingress:
-                blocks = (peer.ip_block for peer in rule.peers if peer.ip_block)
-                if not rule.peers or any(
-                    b.cidr in covering and covering.isdisjoint(b.without) for b in blocks
-                ):
-                    return True
+    name_lists = [
+        expression.values
+        for expression in selector.match_expressions
+        if expression.key == NAME_LABEL and expression.operator == "In"
+    ]
+    single_name = selector.match_labels.get(NAME_LABEL)
+    if single_name:
+        name_lists.append((single_name,))
+
+    # A namespace must match all terms of the selector, so one list that stays within the Vpc is enough.
+    for names in name_lists:
+        if all(name == own_namespace or _vpc_of_namespace(objects, name) == vpc for name in names):
+            return True
+    return False
+
+
+def _is_ingress_allowed_from(objects: Objects, policy: NetworkPolicy, cidr: IPv4Network) -> bool:
+    """Return whether `policy`, or another policy of its namespace with the same or an empty podSelector,
+    allows ingress from `cidr` at some port.
+    """
+    # CIDRs are compared as text, because parsing all of them would be slow.
+    supernets = {str(cidr.supernet(new_prefix=length)) for length in range(cidr.prefixlen + 1)}
+
+    others = (other for other in objects.inside(NetworkPolicy, policy.namespace) if other.name != policy.name)
+    for candidate in (policy, *others):
+        spec = candidate.spec
+        covers_same_pods = spec.pod_selector in (policy.spec.pod_selector, PolicySelector())
+        if "Ingress" not in spec.directions or not covers_same_pods:
+            continue
+        for rule in spec.ingress:
+            if not rule.peers:  # such a rule allows all sources
+                return True
+            blocks = (peer.ip_block for peer in rule.peers if peer.ip_block)
+            if any(block.cidr in supernets and supernets.isdisjoint(block.without) for block in blocks):
+                return True
     return False

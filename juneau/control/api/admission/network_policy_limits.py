@@ -45,18 +45,23 @@ def check_policy_limits(objects: Objects, new: NetworkPolicy, old: NetworkPolicy
     A stored policy that is too large may still be changed, as long as it does not grow.
     """
     size = size_of(new)
-    before = size_of(old) if old else PolicySize()
-    found = [Refusal(text) for _, text in exceeded_limits(size, before)]
-    if found:
-        yield from found
+    old_size = size_of(old) if old else PolicySize()
+    refusals = [Refusal(text) for _, text in exceeded_limits(size, old_size)]
+    if refusals:
+        yield from refusals
         return
-    if old is not None and size.items <= before.items:
+    if old is not None and size.items <= old_size.items:
         return
-    others = [each for each in objects.inside(NetworkPolicy, new.namespace) if each.name != new.name]
+
+    # The policy is new or has grown, so check the limits of its namespace too.
+    others = [other for other in objects.inside(NetworkPolicy, new.namespace) if other.name != new.name]
     if old is None and len(others) >= NAMESPACE_POLICIES:
         cause = f"namespace {new.namespace} has {len(others)} NetworkPolicies"
         yield Refusal(cause, f"at most {NAMESPACE_POLICIES}: merge or delete some")
-    elif any(total > NAMESPACE_ITEMS for total in accumulate(map(_count_items, others), initial=size.items)):
+        return
+
+    running_totals = accumulate(map(_count_items, others), initial=size.items)
+    if any(total > NAMESPACE_ITEMS for total in running_totals):  # stops counting at the limit
         cause = f"the NetworkPolicies of namespace {new.namespace} would have too many list items"
         yield Refusal(cause, f"at most {NAMESPACE_ITEMS} together: shorten or delete some")
 
@@ -66,50 +71,55 @@ def _count_items(policy: NetworkPolicy) -> int:
 
 
 def validate_network_policy(new: NetworkPolicy) -> Iterator[Refusal]:
+    """Refuse what an API server refuses in a NetworkPolicy."""
     spec = new.spec
     yield from check_selector("spec.podSelector", spec.pod_selector)
-    for each in spec.policy_types:
-        if each not in ("Ingress", "Egress"):
-            yield Refusal(f"spec.policyTypes: {each!r} is unknown", "write Ingress or Egress")
+    for policy_type in spec.policy_types:
+        if policy_type not in ("Ingress", "Egress"):
+            yield Refusal(f"spec.policyTypes: {policy_type!r} is unknown", "write Ingress or Egress")
     if len(spec.policy_types) > 2:
         yield Refusal("spec.policyTypes: at most 2 are allowed")
     yield from _check_rules("spec.ingress", "from", spec.ingress)
     yield from _check_rules("spec.egress", "to", spec.egress)
 
 
-def _check_rules(field: str, peers: str, rules: Sequence[IngressRule | EgressRule]) -> Iterator[Refusal]:
+def _check_rules(
+    field: str, peers_field: str, rules: Sequence[IngressRule | EgressRule]
+) -> Iterator[Refusal]:
+    """Validate the rules at the JSON path `field`. `peers_field` is "from" or "to"."""
     for number, rule in enumerate(rules):
         for index, port in enumerate(rule.ports):
             yield from _check_port(f"{field}.{number}.ports.{index}", port)
         for index, peer in enumerate(rule.peers):
-            yield from _check_peer(f"{field}.{number}.{peers}.{index}", peer)
+            yield from _check_peer(f"{field}.{number}.{peers_field}.{index}", peer)
 
 
-def _check_port(field: str, given: PolicyPort) -> Iterator[Refusal]:
-    port = given.port
-    end = given.end_port
-    if given.protocol not in ("TCP", "UDP", "SCTP"):
-        yield Refusal(f"{field}.protocol: {given.protocol!r} is unknown", "write TCP, UDP or SCTP")
+def _check_port(field: str, entry: PolicyPort) -> Iterator[Refusal]:
+    port = entry.port
+    end_port = entry.end_port
+    if entry.protocol not in ("TCP", "UDP", "SCTP"):
+        yield Refusal(f"{field}.protocol: {entry.protocol!r} is unknown", "write TCP, UDP or SCTP")
     if isinstance(port, str) and not _PORT_NAME.fullmatch(port):
         hint = "write a number without quotes, or at most 15 lower-case letters, digits and '-'"
         yield Refusal(f"{field}.port: {port!r} is not the name of a port", hint)
     if isinstance(port, int) and port not in _PORTS:
         yield Refusal(f"{field}.port: {port} is not between 1 and 65535")
-    if end is not None and not isinstance(port, int):
+    if end_port is not None and not isinstance(port, int):
         yield Refusal(f"{field}.endPort: needs a number in port")
-    elif end is not None and isinstance(port, int) and not port <= end <= _PORTS[-1]:
-        yield Refusal(f"{field}.endPort: {end} is not between port {port} and 65535")
+    elif end_port is not None and isinstance(port, int) and not port <= end_port <= _PORTS[-1]:
+        yield Refusal(f"{field}.endPort: {end_port} is not between port {port} and 65535")
 
 
 def _check_peer(field: str, peer: PolicyPeer) -> Iterator[Refusal]:
+    """Validate the peer at the JSON path `field`. It needs either selectors or an ipBlock."""
     selectors = {"podSelector": peer.pod_selector, "namespaceSelector": peer.namespace_selector}
-    given = {name: selector for name, selector in selectors.items() if selector is not None}
-    for name, selector in given.items():
+    present = {name: selector for name, selector in selectors.items() if selector is not None}
+    for name, selector in present.items():
         yield from check_selector(f"{field}.{name}", selector)
     if peer.ip_block is None:
-        if not given:
+        if not present:
             yield Refusal(f"{field}: names no peer", "give it podSelector, namespaceSelector or ipBlock")
-    elif given:
+    elif present:
         yield Refusal(f"{field}: has ipBlock and a selector", "make two peers of it")
     else:
         yield from _check_ip_block(f"{field}.ipBlock", peer.ip_block)
@@ -129,6 +139,7 @@ def _check_ip_block(field: str, block: IpBlock) -> Iterator[Refusal]:
 
 
 def _parse_cidr(text: str) -> IPv4Network | IPv6Network | None:
+    """Return the network, or None if `text` is not a CIDR with a prefix length. Host bits are allowed."""
     try:
         return ip_network(text, strict=False) if text.partition("/")[2].isdecimal() else None
     except ValueError:
@@ -138,14 +149,14 @@ def _parse_cidr(text: str) -> IPv4Network | IPv6Network | None:
 def check_selector(field: str, selector: PolicySelector) -> Iterator[Refusal]:
     for key, value in selector.match_labels.items():
         yield from _check_label(f"{field}.matchLabels", key, (value,))
-    for index, each in enumerate(selector.match_expressions):
-        place = f"{field}.matchExpressions.{index}"
-        yield from _check_label(place, each.key, each.values)
-        if each.operator not in ("In", "NotIn", "Exists", "DoesNotExist"):
+    for index, expression in enumerate(selector.match_expressions):
+        path = f"{field}.matchExpressions.{index}"
+        yield from _check_label(path, expression.key, expression.values)
+        if expression.operator not in ("In", "NotIn", "Exists", "DoesNotExist"):
             hint = "write In, NotIn, Exists or DoesNotExist"
-            yield Refusal(f"{place}.operator: {each.operator!r} is unknown", hint)
-        elif bool(each.values) != (each.operator in ("In", "NotIn")):
-            yield Refusal(f"{place}: needs values with In and NotIn, and none with Exists and DoesNotExist")
+            yield Refusal(f"{path}.operator: {expression.operator!r} is unknown", hint)
+        elif bool(expression.values) != (expression.operator in ("In", "NotIn")):
+            yield Refusal(f"{path}: needs values with In and NotIn, and none with Exists and DoesNotExist")
 
 
 def _check_label(field: str, key: str, values: tuple[str, ...]) -> Iterator[Refusal]:

@@ -48,12 +48,15 @@ def warn_of_ignored_fields(service: Service, vpc: Vpc | None = None) -> Iterator
     if spec.allocate_load_balancer_node_ports is False and not all(port.node_port for port in spec.ports):
         cause = "allocateLoadBalancerNodePorts is false, but a load balancer needs node ports to enter a Vpc"
         yield Refusal(cause, "leave it out, and let the load balancer target nodes, not Pods")
-    others = [f"{p.port}/{p.protocol}" for p in spec.ports if not policy.is_carried(p.protocol)]
-    if others:
-        yield Refusal(f"{', '.join(others)} gets no node port in a Vpc: only TCP and UDP are supported")
+    unsupported_ports = [f"{p.port}/{p.protocol}" for p in spec.ports if not policy.is_carried(p.protocol)]
+    if unsupported_ports:
+        yield Refusal(
+            f"{', '.join(unsupported_ports)} gets no node port in a Vpc: only TCP and UDP are supported"
+        )
 
 
 def check_vpc(new: Vpc) -> Iterator[Refusal]:
+    """Refuse a Vpc's settings for node ports where they can have no effect."""
     if new.name == DEFAULT_VPC and new.spec.node_ports:
         cause = "spec.service.provider.nodePorts: the cluster network has them anyway"
         yield Refusal(cause, "leave it out")
@@ -66,11 +69,13 @@ def check_vpc(new: Vpc) -> Iterator[Refusal]:
 
 
 def ingress_service_key(endpoint: VpcEndpoint) -> Key:
+    """Return the key of the Service that `spec.ingress` of a VpcEndpoint creates, such as `web-juneau`."""
     service = endpoint.spec.service
     return Key("Service", service.name + SERVICE_SUFFIX, service.namespace)
 
 
 def check_endpoint(new: VpcEndpoint, old: VpcEndpoint | None) -> Iterator[Refusal]:
+    """Refuse a VpcEndpoint whose `spec.ingress` or `spec.maxPodAddresses` conflicts with its other fields."""
     if old is not None and old.spec.ingress and old.spec.service != new.spec.service:
         cause = "spec.service cannot be changed with spec.ingress: requests for one would reach the other"
         yield Refusal(cause, "create another VpcEndpoint instead")
@@ -104,7 +109,7 @@ def ingress_backend_warning(objects: Objects, key: Key, ports: Set[int | str]) -
         return None
 
     open_ports = _open_cluster_ports(objects, service, namespace)
-    if open_ports:
+    if open_ports:  # the Pods' Subnet has `clusterPorts`, so an ingress controller can reach them directly
         return _closed_target_port_warning(service, ports, open_ports) if service else None
 
     effect = "fails to connect, or reaches a host with a Pod's address"
@@ -117,21 +122,24 @@ def _open_cluster_ports(objects: Objects, service: Service | None, namespace: Na
     """Return the ports at which the cluster network reaches the Service's Pods. These may not exist yet, so
     they are assumed in the namespace's Subnet, or else in any Subnet of the Service's Vpc.
     """
-    home = objects.get(Subnet, namespace.subnet) if namespace else None
-    subnets = [home] if home else []
-    if service and (home is None or home.spec.vpc != service.vpc):
+    namespace_subnet = objects.get(Subnet, namespace.subnet) if namespace else None
+    subnets = [namespace_subnet] if namespace_subnet else []
+    if service and (namespace_subnet is None or namespace_subnet.spec.vpc != service.vpc):
         subnets = objects.referring(Subnet, Key("Vpc", service.vpc))
-    return {port for each in subnets if each.status.is_true(ROUTED) for port in each.spec.cluster_ports}
+    return {port for subnet in subnets if subnet.status.is_true(ROUTED) for port in subnet.spec.cluster_ports}
 
 
 def _closed_target_port_warning(
-    service: Service, used: Set[int | str], open_ports: Set[int]
+    service: Service, used_ports: Set[int | str], open_ports: Set[int]
 ) -> Refusal | None:
+    """Return a warning if a port that an Ingress uses, by number or name, leads to a targetPort that is not
+    among `open_ports`. Otherwise return None.
+    """
     for port in service.spec.ports:
         target = port.target_port or port.port
         if isinstance(target, str):
-            continue  # only a Pod gives it a number
-        if (port.port in used or port.name in used) and target not in open_ports:
+            continue  # a named port, whose number only the Pods know
+        if (port.port in used_ports or port.name in used_ports) and target not in open_ports:
             cause = f"an ingress controller outside the Vpc cannot reach the targetPort {target} of {service}"
             return Refusal(cause, "add it to the clusterPorts of its Pods' Subnet", (service.key,))
     return None

@@ -37,6 +37,7 @@ _UNSUPPORTED = {
 def validate_pod(
     objects: Objects, new: Pod, old: Pod | None, installation: Installation
 ) -> Iterator[Refusal]:
+    """Yield the reasons against creating a Pod or, if `old` is given, against updating it."""
     yield from bandwidth.check_limits(new, old)
     if old is not None:
         yield from _check_immutable_annotations(new, old)
@@ -44,14 +45,17 @@ def validate_pod(
             cause = f"init container {address_check.NAME} cannot be changed"
             yield Refusal(cause, "name only your own containers, or delete the Pod and create it again")
         return
-    for key, (what, hint) in _UNSUPPORTED.items():
+    for key, (feature, hint) in _UNSUPPORTED.items():
         if new.metadata.annotation(key):
-            yield Refusal(f"annotation {ANNOTATION}{key}: {what} are not supported", hint)
-    place = DEFAULT_SUBNET if new.spec.host_network else new.subnet
+            yield Refusal(f"annotation {ANNOTATION}{key}: {feature} are not supported", hint)
+
+    # The remaining rules apply only to a new Pod.
+    subnet_name = DEFAULT_SUBNET if new.spec.host_network else new.subnet
     refusal = tenancy.check_subnet_access(
-        objects, tenancy.namespace_of(objects, new), place, installation.tenancy
+        objects, tenancy.namespace_of(objects, new), subnet_name, installation.tenancy
     )
     if refusal:
+        # A Pod cannot wait for missing objects, because its spec cannot be mutated later.
         yield refusal._replace(waits=False)
         return  # other refusals could name another tenant's Pods
     if new.spec.host_network:
@@ -105,10 +109,11 @@ def _refuse_host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:
 def _check_pinned_address(
     objects: Objects, new: Pod, subnet: Subnet, installation: Installation
 ) -> Iterator[Refusal]:
+    """Refuse the fixed IP in a Pod's annotation `address` if it is invalid, reserved or taken."""
     text = new.pinned_address
     cidr = subnet.spec.cidr
     where = f"annotation {ANNOTATION}address {text}"
-    another = "choose another, or leave it out to get a free one"
+    choose_another = "choose another, or leave it out to get a free one"
     try:
         address = IPv4Address(text)
     except AddressValueError:
@@ -118,26 +123,31 @@ def _check_pinned_address(
         yield Refusal(f"{where}: the cluster's CNI plugin allocates addresses in {subnet}", "leave it out")
         return
     if address not in cidr:
-        yield Refusal(f"{where}: outside {subnet} {cidr}", another)
+        yield Refusal(f"{where}: outside {subnet} {cidr}", choose_another)
         return
-    owner = addressing.reserved(cidr, installation.services).get(address)
-    if owner:
-        yield Refusal(f"{where}: reserved in {subnet} for {owner}", another)
+    reserved_for = addressing.reserved(cidr, installation.services).get(address)
+    if reserved_for:
+        yield Refusal(f"{where}: reserved in {subnet} for {reserved_for}", choose_another)
         return
-    other = _find_address_holder(objects, new, subnet)
-    if other is not None:
-        who = other if other.namespace in ("", new.namespace) else "a Pod of another namespace"
-        yield Refusal(f"{where}: taken by {who}", _advice_for_replica(new, other) or another, (other.key,))
+    holder = _find_address_holder(objects, new, subnet)
+    if holder is not None:
+        # A tenant must not learn the names of another namespace's Pods.
+        holder_label = holder if holder.namespace in ("", new.namespace) else "a Pod of another namespace"
+        yield Refusal(
+            f"{where}: taken by {holder_label}",
+            _advice_for_replica(new, holder) or choose_another,
+            (holder.key,),
+        )
 
 
 def _advice_for_replica(new: Pod, holder: Resource) -> str:
     """Return advice if `holder`, which has the address that `new` pins, is a Pod of the same workload as
     `new`. Otherwise return "".
     """
-    owner = next((each for each in new.owners if each.controller), None)
+    owner = next((reference for reference in new.owners if reference.controller), None)
     if owner is None or not isinstance(holder, Pod) or holder.namespace != new.namespace:
         return ""
-    if any(each.uid == owner.uid for each in holder.owners):
+    if any(reference.uid == owner.uid for reference in holder.owners):
         return f"only one Pod of {owner.kind} {owner.name} can have it: run one at a time, or leave it out"
     if _deployment_name(new) and _deployment_name(new) == _deployment_name(holder):
         strategy = "strategy.type: Recreate, or maxSurge: 0 with maxUnavailable: 1"
@@ -159,6 +169,8 @@ def _find_address_holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource
     for pod in objects.pinned(subnet.name, new.pinned_address):
         if pod.key != new.key and not pod.is_deleted and not pod.releases_address:
             return pod
+
+    # No other Pod pins the address, but IPAM may have allocated it.
     value = AllocationValue(ip=new.pinned_address)
     lease = objects.get(
         AllocationLease, generated_names.lease(generated_names.subnet_pool(subnet.name), value)
@@ -166,7 +178,7 @@ def _find_address_holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource
     holder = live_root_owner(objects, lease) if lease else None
     if isinstance(holder, Pod) and holder.releases_address:
         return None
-    own = Key(NetworkInterface.__name__, generated_names.interface(new.name), new.namespace)
-    if holder is not None and holder.key == own:  # a StatefulSet keeps the address for this Pod
+    own_interface = Key(NetworkInterface.__name__, generated_names.interface(new.name), new.namespace)
+    if holder is not None and holder.key == own_interface:  # a StatefulSet keeps the address for this Pod
         return None
     return holder

@@ -31,7 +31,10 @@ def _reserved_domains_message(installation: Installation) -> str:
 def validate_zone(
     objects: Objects, new: DNSZone, old: DNSZone | None, installation: Installation
 ) -> Iterator[Refusal]:
-    if old is not None:
+    """Refuse a new DNSZone in Vpc `default`, with a reserved domain, or with the domain of another zone of
+    its Vpc.
+    """
+    if old is not None:  # its spec is immutable
         return
     vpc = new.spec.vpc
     domain = new.spec.domain
@@ -49,6 +52,7 @@ def validate_zone(
 def validate_record(
     objects: Objects, new: DNSRecord, old: DNSRecord | None, installation: Installation
 ) -> Iterator[Refusal]:
+    """Refuse a DNSRecord with an invalid source, and a new one whose name is invalid or taken."""
     for position, source in enumerate(new.spec.sources):
         where = f"spec.sources.{position}"
         if len(source.given) != 1:
@@ -69,18 +73,16 @@ def _check_pod_selector(where: str, source: PodSource) -> Iterator[Refusal]:
 
 def check_full_name(objects: Objects, new: DNSRecord, installation: Installation) -> Iterator[Refusal]:
     """Refuse a record whose name, joined with the domain of its zone, is too long or reserved."""
-    found = objects.get(DNSZone, new.spec.zone)
-    if found is None:
+    zone = objects.get(DNSZone, new.spec.zone)
+    if zone is None:
         return
-    name = new.full_name(found)
+    name = new.full_name(zone)
     if len(name) > _MAX_NAME:
-        cause = (
-            f"spec.name: with the domain of {found}, it has {len(name)} characters, allowed 1..{_MAX_NAME}"
-        )
-        yield Refusal(cause, "choose a shorter name", (found.key,))
+        cause = f"spec.name: with the domain of {zone}, it has {len(name)} characters, allowed 1..{_MAX_NAME}"
+        yield Refusal(cause, "choose a shorter name", (zone.key,))
     if dns_name_conflicts.is_reserved(name, installation.domain):
         yield Refusal(
-            f"{name}: {_reserved_domains_message(installation)}", "choose another name", (found.key,)
+            f"{name}: {_reserved_domains_message(installation)}", "choose another name", (zone.key,)
         )
 
 

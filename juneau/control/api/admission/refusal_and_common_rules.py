@@ -79,10 +79,10 @@ def truncate_refusals(refusals: Iterable[Refusal]) -> list[Refusal]:
     """Return the first 20 (`_MAX_REPORTED`) refusals. If there are more, append one that says so. Rules are
     generators, so the rest are never computed.
     """
-    found = list(islice(refusals, _MAX_REPORTED + 1))
-    if len(found) > _MAX_REPORTED:
-        return [*found[:_MAX_REPORTED], Refusal("further problems are not listed")]
-    return found
+    first_refusals = list(islice(refusals, _MAX_REPORTED + 1))
+    if len(first_refusals) > _MAX_REPORTED:
+        return [*first_refusals[:_MAX_REPORTED], Refusal("further problems are not listed")]
+    return first_refusals
 
 
 class Denied(ValueError):
@@ -102,19 +102,21 @@ def check_references(
     that is being deleted is accepted if it owns `new`, or if `new` is namespaced and a deployment tool may
     have deleted the object while in use. `choices` limits the objects that a hint suggests instead.
     """
-    before = {key for _, key in referenced_keys(old)} if old else set()
-    needed = [(reference.field, key) for reference, key in referenced_keys(new) if reference.required]
+    old_targets = {key for _, key in referenced_keys(old)} if old else set()
+    required = [(reference.field, key) for reference, key in referenced_keys(new) if reference.required]
+
+    # A new Pod also needs the Vpc of its Subnet, which it does not name itself.
     subnet = objects.get(Subnet, new.subnet) if isinstance(new, Pod) and old is None else None
     if subnet is not None:
         vpc = Key("Vpc", subnet.spec.vpc)
         if objects.at(vpc) is None:
-            needed.append((f"spec.vpc of {subnet}", vpc))
+            required.append((f"spec.vpc of {subnet}", vpc))
         yield from _check_vpc_not_deleted(objects, new, subnet)
         yield from _check_subnet_not_uninstalled(objects, subnet)
-    for field, key in needed:
+    for field, key in required:
         if new.namespaced and key.name == REVOKED and _is_revoked(objects, new.namespace):
             continue  # the rules of tenancy name the cause
-        if key in before or key in _BOOTSTRAP_OBJECTS or _is_usable_while_deleted(objects.at(key), new):
+        if key in old_targets or key in _BOOTSTRAP_OBJECTS or _is_usable_while_deleted(objects.at(key), new):
             continue
         refusal = check_exists(objects, field, key, choices)
         if refusal:
@@ -149,9 +151,10 @@ def _check_subnet_not_uninstalled(objects: Objects, subnet: Subnet) -> Iterator[
         yield subnet.key, Refusal(f"{subnet} and all its Pods are being deleted", hint, (subnet.key,))
 
 
-def _is_revoked(objects: Objects, namespace: str) -> bool:
-    found = objects.get(Namespace, namespace)
-    return found is not None and found.subnet == REVOKED
+def _is_revoked(objects: Objects, name: str) -> bool:
+    """Return whether an operator has denied the namespace every Vpc, by the value REVOKED in its label."""
+    namespace = objects.get(Namespace, name)
+    return namespace is not None and namespace.subnet == REVOKED
 
 
 def _is_usable_while_deleted(used: Resource | None, new: Resource) -> bool:
@@ -166,23 +169,35 @@ def _is_usable_while_deleted(used: Resource | None, new: Resource) -> bool:
 
 
 def check_exists(objects: Objects, field: str, key: Key, choices: Choices = None) -> Refusal | None:
-    """Return a refusal if the object that `field` names is missing or being deleted, and otherwise None."""
-    found = objects.at(key)
-    if found is None:
-        keys = choices(key.kind) if choices else objects.keys(BY_KIND[key.kind])
-        names = heapq.nsmallest(_MAX_SUGGESTIONS + 1, keys)
-        others = (
-            f", or name another: {', '.join(each.name for each in names[:_MAX_SUGGESTIONS])}" if names else ""
+    """Return a refusal if the object `key`, which `field` names, is missing or being deleted, and otherwise
+    None. `choices` limits the existing objects that the hint suggests instead.
+    """
+    target = objects.at(key)
+    if target is None:
+        candidates = choices(key.kind) if choices else objects.keys(BY_KIND[key.kind])
+        alternatives = _suggest_alternatives(candidates)
+        return Refusal(
+            f"{field}: there is no {key}",
+            f"create it first{alternatives}",
+            (key,),
+            waits=True,
+            meanwhile=f"create it{alternatives}",
         )
-        if len(names) > _MAX_SUGGESTIONS:
-            others += ", …"
-        cause = f"{field}: there is no {key}"
-        return Refusal(cause, f"create it first{others}", (key,), waits=True, meanwhile=f"create it{others}")
-    if found.is_deleted:
+    if target.is_deleted:
         return Refusal(
             f"{field}: {key} is being deleted", "wait until it is gone, and create it again", (key,)
         )
     return None
+
+
+def _suggest_alternatives(candidates: Iterable[Key]) -> str:
+    """Return the end of a hint that lists the first few candidates by name, or "" if there are none."""
+    first_keys = heapq.nsmallest(_MAX_SUGGESTIONS + 1, candidates)
+    if not first_keys:
+        return ""
+    names = ", ".join(key.name for key in first_keys[:_MAX_SUGGESTIONS])
+    ellipsis = ", …" if len(first_keys) > _MAX_SUGGESTIONS else ""
+    return f", or name another: {names}{ellipsis}"
 
 
 def check_unknown_keys(new: Resource, old: Resource | None) -> Iterator[Refusal]:
@@ -191,29 +206,35 @@ def check_unknown_keys(new: Resource, old: Resource | None) -> Iterator[Refusal]
     Unknown labels are refused only on kinds whose labels juneau reads. On other kinds they may be meant for
     selectors. Keys that the object already had are accepted, or else no other field of it could be updated.
     """
-    labels = LABELS.get(new.kind, ())
+    known_labels = LABELS.get(new.kind, ())
     groups = [("annotation", "annotations", ANNOTATIONS.get(new.kind, ()))]
-    if labels:
-        groups.append(("label", "labels", labels))
-    for what, field, known in groups:
-        before = getattr(old.metadata, field) if old else ()
+    if known_labels:
+        groups.append(("label", "labels", known_labels))
+    for key_type, field, known_keys in groups:
+        old_names = getattr(old.metadata, field) if old else ()
         for name in getattr(new.metadata, field):
             key = name.removeprefix(ANNOTATION)
-            if key == name or key in known or name in before:
+            has_our_prefix = key != name
+            if not has_our_prefix or key in known_keys or name in old_names:
                 continue
-            if known:
-                hint = did_you_mean(key, known)
+            if known_keys:
+                hint = did_you_mean(key, known_keys)
+            elif key in known_labels:
+                hint = "write it as a label"
             else:
-                hint = "write it as a label" if key in labels else f"juneau reads none of a {new.kind}"
-            yield Refusal(f"{what} {name}: unknown", hint)
+                hint = f"juneau reads none of a {new.kind}"
+            yield Refusal(f"{key_type} {name}: unknown", hint)
 
 
 def check_match_expressions(where: str, selector: LabelSelector) -> Iterator[Refusal]:
-    for each in selector.match_expressions:
-        if not each.is_valid:
-            verb = "has" if each.values else "needs"
+    """Refuse each expression of the selector at the JSON path `where` whose values do not fit its
+    operator.
+    """
+    for expression in selector.match_expressions:
+        if not expression.is_valid:
+            verb = "has" if expression.values else "needs"
             hint = "In and NotIn have values, Exists and DoesNotExist have none"
-            yield Refusal(f"{where}: {each.key} {each.operator} {verb} values", hint)
+            yield Refusal(f"{where}: {expression.key} {expression.operator} {verb} values", hint)
 
 
 def check_immutable_fields(new: Any, old: Any) -> Iterator[Refusal]:
@@ -223,7 +244,7 @@ def check_immutable_fields(new: Any, old: Any) -> Iterator[Refusal]:
             before = _format_value(getattr(old.spec, name))
             after = _format_value(getattr(new.spec, name))
             cause = f"spec.{field.alias or name} cannot be changed from {before} to {after}"
-            if new.key in _BOOTSTRAP_OBJECTS:
+            if new.key in _BOOTSTRAP_OBJECTS:  # Vpc and Subnet `default` cannot be replaced
                 yield Refusal(cause, f"write {before}, as the installation has")
             else:
                 yield Refusal(cause, f"create another {new.kind} instead")

@@ -33,21 +33,26 @@ def check_routes(table: RouteTable) -> Iterator[Refusal]:
 
 
 def wrong_vpc_refusal(service: Service, vpc: str) -> Refusal:
+    """Return the refusal for a route of `vpc` whose router is a Service of another Vpc."""
     return Refusal(
         f"{service} is not in Vpc {vpc}", f"give it the annotation {ANNOTATION}vpc, or name another"
     )
 
 
 def warnings(objects: Objects, new: Resource, installation: Installation) -> Iterator[Refusal]:
-    """Warn of a route that leads to no router, and of a server in its range that nodes would dial."""
+    """Warn of a route of type `router` that can have no effect. Also warn of a virtual service's upstream
+    server in the range of such a route, because nodes connect to that server without the router.
+    """
     if isinstance(new, RouteTable):
         yield from _route_table_warnings(objects, new, installation)
     elif isinstance(new, Vpc | Subnet):
         vpc = new.key if isinstance(new, Vpc) else Key("Vpc", new.spec.vpc)
-        ranges = [cidr for table in objects.referring(RouteTable, vpc) for cidr in _router_ranges(table)]
+        router_cidrs = [
+            cidr for table in objects.referring(RouteTable, vpc) for cidr in _router_ranges(table)
+        ]
         if isinstance(new, Subnet):
-            yield from _warn_of_shadowed_routes(ranges, new.spec.cidr, new)
-        yield from _warn_of_servers_behind_router(new, ranges, installation)
+            yield from _warn_of_shadowed_routes(router_cidrs, new.spec.cidr, new)
+        yield from _warn_of_servers_behind_router(new, router_cidrs, installation)
     elif isinstance(new, Service) and not new.awaited_subnet:
         tables = objects.referring(RouteTable, new)
         if any(table.spec.vpc != new.vpc for table in tables):
@@ -59,35 +64,39 @@ def warnings(objects: Objects, new: Resource, installation: Installation) -> Ite
 def _route_table_warnings(
     objects: Objects, table: RouteTable, installation: Installation
 ) -> Iterator[Refusal]:
-    ranges = _router_ranges(table)
-    if not ranges:
+    """Warn of a table's routes of type `router` whose Service is in another Vpc, whose destination is taken,
+    or whose range contains a server that nodes connect to.
+    """
+    router_cidrs = _router_ranges(table)
+    if not router_cidrs:
         return
 
-    for named in filter(None, (route.via.router for route in table.spec.routes)):
-        service = objects.get(Service, named.name, named.namespace)
+    for router in filter(None, (route.via.router for route in table.spec.routes)):
+        service = objects.get(Service, router.name, router.namespace)
         if service and service.vpc != table.spec.vpc and not service.awaited_subnet:
             yield wrong_vpc_refusal(service, table.spec.vpc)
 
     vpc = objects.get(Vpc, table.spec.vpc)
     if vpc is None:
         return
-    for cidr in ranges:
+    for cidr in router_cidrs:
         # The ranges of a Vpc are disjoint, so one that contains `cidr` is the only one that overlaps it.
-        if own := next(iter(objects.ranges.overlapping(vpc.key, cidr)), None):
-            yield from _warn_of_shadowed_routes([cidr], own.cidr, own.owner)
+        if owned := next(iter(objects.ranges.overlapping(vpc.key, cidr)), None):
+            yield from _warn_of_shadowed_routes([cidr], owned.cidr, owned.owner)
     if has_service_routing(vpc.spec):
         for cidr in installation.service_cidrs:
-            yield from _warn_of_shadowed_routes(ranges, cidr, "the route to Services")
+            yield from _warn_of_shadowed_routes(router_cidrs, cidr, "the route to Services")
 
-    yield from _warn_of_servers_behind_router(vpc, ranges, installation)
+    yield from _warn_of_servers_behind_router(vpc, router_cidrs, installation)
     for subnet in objects.referring(Subnet, vpc):
-        yield from _warn_of_servers_behind_router(subnet, ranges, installation)
+        yield from _warn_of_servers_behind_router(subnet, router_cidrs, installation)
 
 
 def _warn_of_shadowed_routes(
-    ranges: Sequence[IPv4Network], taken: IPv4Network, owner: object
+    router_cidrs: Sequence[IPv4Network], taken: IPv4Network, owner: object
 ) -> Iterator[Refusal]:
-    for cidr in ranges:
+    """Warn of each router's CIDR that is inside `taken`, whose packets go to `owner` instead."""
+    for cidr in router_cidrs:
         if cidr.subnet_of(taken):
             yield Refusal(
                 f"the route for {cidr} leads to no router, because {owner} has {taken}",
@@ -100,12 +109,15 @@ def _router_ranges(table: RouteTable) -> list[IPv4Network]:
 
 
 def _warn_of_servers_behind_router(
-    owner: Vpc | Subnet, ranges: Sequence[IPv4Network], installation: Installation
+    owner: Vpc | Subnet, router_cidrs: Sequence[IPv4Network], installation: Installation
 ) -> Iterator[Refusal]:
-    if not ranges:
+    """Warn of each server in the settings of `owner`'s virtual services whose address is in a
+    router's CIDR.
+    """
+    if not router_cidrs:
         return
     for field, address in _configured_server_addresses(owner, installation):
-        if any(address in cidr for cidr in ranges):
+        if any(address in cidr for cidr in router_cidrs):
             cause = f"{field} of {owner}: nodes dial {address} in their own network, not through the router"
             yield Refusal(cause, "name a server that nodes reach, or let Pods ask this one directly")
 
@@ -115,11 +127,11 @@ def _configured_server_addresses(
 ) -> Iterator[tuple[str, IPv4Address]]:
     """Yield the field and the address of each server in the owner's own settings of services."""
     for service in installation.services:
-        given = owner.spec.virtual_services.get(service.name)
-        if not given or service.settings is None:
+        settings = owner.spec.virtual_services.get(service.name)
+        if not settings or service.settings is None:
             continue
         try:
-            servers = read(service.settings, given).named_servers()
+            servers = read(service.settings, settings).named_servers()
         except InvalidSettings:  # another rule reports that
             continue
         for field, host, _ in servers:

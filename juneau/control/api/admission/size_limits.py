@@ -61,13 +61,13 @@ class ExceededLimit(NamedTuple):
 
 def check_growth(objects: Objects, new: Document, old: Document | None) -> Iterator[Refusal]:
     """Yield a refusal for the first limit that `new` exceeds by more than `old` did."""
-    for found in exceeded_limits(objects, new, old):
+    for exceeded in exceeded_limits(objects, new, old):
         if old is None or not is_limited(objects, old, old):
-            entries_before = 0
+            entries_before = 0  # an object that had no limits may not bring its excess along
         else:
-            entries_before = count_entries(found.limit, old).entries
-        if found.entries > entries_before:
-            yield Refusal(str(found), found.limit.hint)
+            entries_before = count_entries(exceeded.limit, old).entries
+        if exceeded.entries > entries_before:
+            yield Refusal(str(exceeded), exceeded.limit.hint)
             return
 
 
@@ -79,21 +79,25 @@ def exceeded_limits(objects: Objects, new: Document, old: Document | None) -> It
     if not limits or not is_limited(objects, new, old):
         return
     for limit in limits:
-        found = count_entries(limit, new)
-        if found.entries > limit.most:
-            yield found
+        counted = count_entries(limit, new)
+        if counted.entries > limit.most:
+            yield counted
 
 
 def count_entries(limit: Limit, document: Document) -> ExceededLimit:
     """Return how many entries of `document` count against `limit`, and in which fields. The number is the sum
     of the lists' lengths or, for a limit on each list, the greatest length. It need not exceed the limit.
     """
-    total = max if limit.per_list else sum
-    counts = {field: total([0, *_lengths_at(document, field)]) for field in limit.fields}
-    least = limit.most if limit.per_list else 0
-    return ExceededLimit(
-        limit, tuple(field for field, n in counts.items() if n > least), total(counts.values())
-    )
+    entries_by_field = {}
+    for field in limit.fields:
+        lengths = _lengths_at(document, field)
+        entries_by_field[field] = max(lengths, default=0) if limit.per_list else sum(lengths)
+
+    if limit.per_list:
+        fields = tuple(field for field, entries in entries_by_field.items() if entries > limit.most)
+        return ExceededLimit(limit, fields, max(entries_by_field.values()))
+    fields = tuple(field for field, entries in entries_by_field.items() if entries > 0)
+    return ExceededLimit(limit, fields, sum(entries_by_field.values()))
 
 
 def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
@@ -104,24 +108,28 @@ def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
     """
     metadata = _get_field(new, "metadata")
     name = _get_text(metadata, "name")
-    namespace = _get_text(metadata, "namespace") or DEFAULT_NAMESPACE
-    found = objects.get(Namespace, namespace)
-    home = found.subnet if found else ""
+    namespace_name = _get_text(metadata, "namespace") or DEFAULT_NAMESPACE
+    namespace = objects.get(Namespace, namespace_name)
+    namespace_subnet = namespace.subnet if namespace else ""
     match _get_text(new, "kind"):
         case "Pod":
             subnet = _get_annotation(new, "subnet")
-            if not subnet:
-                subnet = home if old is None else _get_annotation(old, "subnet")
+            if not subnet:  # mutation will take it from the namespace, or in an update from the old Pod
+                subnet = namespace_subnet if old is None else _get_annotation(old, "subnet")
             return subnet not in ("", DEFAULT_SUBNET) and not _get_field(
                 _get_field(new, "spec"), "hostNetwork"
             )
         case "Service":
             vpc = _get_annotation(new, "vpc")
-            if not vpc and home:
-                vpc = home if old is None else _get_annotation(old, "vpc")
+            if not vpc and namespace_subnet:
+                # Mutation will fill it in. For a new Service, the Subnet's name can stand for its Vpc here,
+                # because only Subnet `default` is in Vpc `default`.
+                vpc = namespace_subnet if old is None else _get_annotation(old, "vpc")
             return vpc not in ("", DEFAULT_VPC) or policy.is_shared(_get_annotation(new, "shared-service"))
         case "NetworkPolicy":
-            return home not in ("", DEFAULT_SUBNET) or objects.has_inside(NetworkInterface, namespace)
+            return namespace_subnet not in ("", DEFAULT_SUBNET) or objects.has_inside(
+                NetworkInterface, namespace_name
+            )
         case "Vpc" | "Subnet":
             return name != DEFAULT_VPC
     return True
@@ -136,33 +144,37 @@ def _lengths_at(document: Document, path: str) -> list[int]:
     if path.startswith(_ANNOTATION):
         text = _get_annotation(document, path.removeprefix(_ANNOTATION))
         return [text.count(",") + 1] if text else []
-    found: list[Any] = [document]
+
+    values: list[Any] = [document]
     for step in path.split("."):
         if step == "**":
-            return list(map(_count_nested_values, found))
-        values = (_get_field(each, step.removesuffix("[]")) for each in found)
-        found = [value for value in values if value]
+            return list(map(_count_nested_values, values))
+        children = (_get_field(parent, step.removesuffix("[]")) for parent in values)
+        values = [child for child in children if child]
         if step.endswith("[]"):
-            found = [item for each in found if isinstance(each, list | tuple) for item in each]
-    return [len(each) for each in found if isinstance(each, list | tuple | dict)]
+            values = [item for value in values if isinstance(value, list | tuple) for item in value]
+    return [len(value) for value in values if isinstance(value, list | tuple | dict)]
 
 
 def _count_nested_values(value: object) -> int:
     """Count the items of lists and the values of maps, at any depth."""
+    # Level by level instead of recursively, because a tenant chooses the depth.
     total = 0
     level = [value]
     while level:
-        parts = (
-            each.values() if isinstance(each, dict) else each
-            for each in level
-            if isinstance(each, list | dict)
-        )
-        level = [item for part in parts for item in part]
-        total += len(level)
+        children: list[object] = []
+        for parent in level:
+            if isinstance(parent, dict):
+                children += parent.values()
+            elif isinstance(parent, list):
+                children += parent
+        total += len(children)
+        level = children
     return total
 
 
 def _get_field(parent: object, name: str) -> Any:
+    """Return a field of a model or of unvalidated JSON, by its name in JSON. Return None if it is missing."""
     if isinstance(parent, dict):
         return parent.get(name)
     return getattr(parent, _python_names(type(parent))[name]) if isinstance(parent, BaseModel) else None
@@ -175,8 +187,8 @@ def _python_names(model: type[BaseModel]) -> dict[str, str]:
 
 
 def _get_text(parent: object, name: str) -> str:
-    found = _get_field(parent, name)
-    return found if isinstance(found, str) else ""
+    value = _get_field(parent, name)
+    return value if isinstance(value, str) else ""
 
 
 def _get_annotation(document: Document, key: str) -> str:
@@ -187,6 +199,7 @@ def _get_annotation(document: Document, key: str) -> str:
 
 
 def check_quotas(objects: Objects, new: Resource, old: Resource | None) -> Iterator[Refusal]:
+    """Refuse a change that gives a namespace, DNSZone or Vpc too many objects or routes."""
     match new:
         case NetworkPolicy() if is_limited(objects, new, old):
             yield from check_policy_limits(objects, new, old if isinstance(old, NetworkPolicy) else None)
@@ -199,10 +212,11 @@ def check_quotas(objects: Objects, new: Resource, old: Resource | None) -> Itera
 
 
 def _check_quota_per_parent(objects: Objects, new: Resource, parent: Key) -> Iterator[Refusal]:
-    (most,) = (each.most for each in QUOTAS if (each.kind, each.parent) == (new.kind, parent.kind))
-    found = objects.count_referring(type(new), parent)
-    if found >= most:
-        yield Refusal(f"{parent} would have {found + 1} {new.kind}s, allowed {most}", "delete one")
+    """Refuse a new object if `parent`, such as its Vpc, already has the most objects of this kind."""
+    (limit,) = (quota.most for quota in QUOTAS if quota.kind == new.kind and quota.parent == parent.kind)
+    count = objects.count_referring(type(new), parent)
+    if count >= limit:
+        yield Refusal(f"{parent} would have {count + 1} {new.kind}s, allowed {limit}", "delete one")
 
 
 def _check_route_quotas(
@@ -213,31 +227,33 @@ def _check_route_quotas(
     The main table, which has the name of the Vpc, is never refused: the controller must be able to create it.
     """
     vpc = Key("Vpc", new.spec.vpc)
-    is_subnet = old is None and isinstance(new, Subnet)
-    is_table = old is None and isinstance(new, RouteTable) and new.name != vpc.name
+    adds_subnet = old is None and isinstance(new, Subnet)
+    adds_table = old is None and isinstance(new, RouteTable) and new.name != vpc.name
 
     # A new object is not among `objects` yet.
     subnets = objects.count_referring(Subnet, vpc)
-    if is_subnet:
+    if adds_subnet:
         subnets += 1
     tables = objects.count_referring(RouteTable, vpc)
-    if is_table:
+    if adds_table:
         tables += 1
 
     # Each table has a route to each Subnet. Only growth is refused, so that the objects of a Vpc that is over
     # the limit can still be edited.
-    if (is_subnet or is_table) and subnets * tables > ROUTES_PER_VPC:
+    if (adds_subnet or adds_table) and subnets * tables > ROUTES_PER_VPC:
         cause = f"{vpc} would have {subnets} Subnets in {tables} RouteTables"
         hint = "let Subnets share RouteTables"
         yield Refusal(f"{cause}: {subnets * tables} routes, allowed {ROUTES_PER_VPC}", hint)
 
     # The same for the tables of TransitGateways. One that several attachments use counts once.
-    attachments = {each.name: each.tables for each in objects.referring(TransitGatewayAttachment, vpc)}
-    before = len(frozenset().union(*attachments.values()))
+    tables_by_attachment = {
+        attachment.name: attachment.tables for attachment in objects.referring(TransitGatewayAttachment, vpc)
+    }
+    tables_before = len(frozenset().union(*tables_by_attachment.values()))
     if isinstance(new, TransitGatewayAttachment):
-        attachments[new.name] = new.tables
-    tables = len(frozenset().union(*attachments.values()))
-    if (is_subnet or tables > before) and subnets * tables > TRANSIT_ROUTES_PER_VPC:
+        tables_by_attachment[new.name] = new.tables
+    tables = len(frozenset().union(*tables_by_attachment.values()))
+    if (adds_subnet or tables > tables_before) and subnets * tables > TRANSIT_ROUTES_PER_VPC:
         cause = f"{vpc} would have {subnets} Subnets in {tables} TransitGatewayRouteTables"
         hint = "propagate to fewer tables"
         yield Refusal(f"{cause}: {subnets * tables} routes, allowed {TRANSIT_ROUTES_PER_VPC}", hint)

@@ -43,60 +43,69 @@ _LABEL: Final = f"{ANNOTATION}subnet"
 
 
 def check_vpc_access(
-    objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy, *, called: str = ""
+    objects: Objects, namespace: Namespace, vpc_name: str, tenancy: Tenancy, *, shown_as: str = ""
 ) -> Refusal | None:
-    """Return why `namespace` may not use the Vpc `name`, or None if it may. Another rule reports a missing
-    Vpc.
+    """Return why `namespace` may not use a Vpc, or None if it may. Another rule reports a missing Vpc.
 
-    If `called` is given, the message uses that text in place of the Vpc's name, unless the Vpc is the
-    namespace's own. Pass `called` if the tenant has not written the Vpc's name, and so must not learn it.
+    If the tenant has not written the Vpc's name, and so must not learn it, pass a text to use in its place as
+    `shown_as`. The namespace's own Vpc is always named.
     """
     if namespace.subnet == REVOKED:
         return _revoked_refusal(namespace)
-    home = namespace.subnet if namespace.is_confined else ""
-    if name == DEFAULT_VPC:
-        if not (tenancy.strict and home):
+
+    if vpc_name == DEFAULT_VPC:
+        if not (tenancy.strict and namespace.is_confined):
             return None
         cause = f"{namespace} may not use Vpc {DEFAULT_VPC}, the cluster network"
         hint = f"with tenancy.strict, only namespaces without the label {ANNOTATION}subnet may"
         return Refusal(cause, hint, (namespace.key,))
-    vpc = objects.get(Vpc, name)
+
+    vpc = objects.get(Vpc, vpc_name)
     if vpc is None:
         return None
-    is_open = vpc.spec.allowed_namespaces is None
-    subnet = objects.get(Subnet, home)
-    is_own = subnet is not None and subnet.spec.vpc == name
-    what = called if called and not is_own else str(vpc)
-    if not is_open or not tenancy.strict or is_own:
-        return _check_allowed_namespaces(namespace, vpc, what, what)
+    own_subnet = objects.get(Subnet, namespace.subnet) if namespace.is_confined else None
+    is_own_vpc = own_subnet is not None and own_subnet.spec.vpc == vpc_name
+    vpc_label = shown_as if shown_as and not is_own_vpc else str(vpc)
+    has_selector = vpc.spec.allowed_namespaces is not None
+    if has_selector or is_own_vpc or not tenancy.strict:
+        return _check_allowed_namespaces(namespace, vpc, name_in_cause=vpc_label, name_in_hint=vpc_label)
+
+    # With strict tenancy, a Vpc without a selector admits only the namespaces whose label names one of its
+    # Subnets.
     because = [namespace.key, vpc.key]
-    if home:
-        because.append(Key("Subnet", home))
-    hint = f"select it in {_FIELD} of {what}, or give it the label {ANNOTATION}subnet"
-    waits = bool(home) and subnet is None
-    return Refusal(f"{namespace} may not use {what}", hint, tuple(because), waits=waits)
+    if namespace.is_confined:
+        because.append(Key("Subnet", namespace.subnet))
+    hint = f"select it in {_FIELD} of {vpc_label}, or give it the label {ANNOTATION}subnet"
+    subnet_may_follow = namespace.is_confined and own_subnet is None
+    return Refusal(f"{namespace} may not use {vpc_label}", hint, tuple(because), waits=subnet_may_follow)
 
 
 def check_subnet_access(
-    objects: Objects, namespace: Namespace, name: str, tenancy: Tenancy, *, called: str = ""
+    objects: Objects, namespace: Namespace, subnet_name: str, tenancy: Tenancy, *, shown_as: str = ""
 ) -> Refusal | None:
-    """Return why Pods of `namespace` may not be in the Subnet `name`, or None if they may.
+    """Return why Pods of `namespace` may not be in a Subnet, or None if they may. Both the Subnet and its Vpc
+    must allow the namespace.
 
-    If `called` is given, the message uses that text in place of the Subnet's name. Pass `called` if the
-    tenant has not written the Subnet's name, and so must not learn it.
+    If the tenant has not written the Subnet's name, and so must not learn it, pass a text to use in its place
+    as `shown_as`.
     """
-    if name == DEFAULT_SUBNET or namespace.subnet == REVOKED:
+    if subnet_name == DEFAULT_SUBNET or namespace.subnet == REVOKED:
         return check_vpc_access(objects, namespace, DEFAULT_VPC, tenancy)
-    subnet = objects.get(Subnet, name)
-    if subnet is None:
+    subnet = objects.get(Subnet, subnet_name)
+    if subnet is None:  # another rule reports that
         return None
-    vpc = subnet.spec.vpc
-    short = called or str(subnet)
-    is_written = vpc == name and not called
-    refusal = check_vpc_access(
-        objects, namespace, vpc, tenancy, called="" if is_written else f"the Vpc of {short}"
-    )
-    return refusal or _check_allowed_namespaces(namespace, subnet, called or f"{subnet} of Vpc {vpc}", short)
+
+    # The tenant must not learn the Vpc's name either, unless it is the Subnet's name that the tenant wrote.
+    vpc_name = subnet.spec.vpc
+    subnet_label = shown_as or str(subnet)
+    knows_vpc_name = vpc_name == subnet_name and not shown_as
+    vpc_shown_as = "" if knows_vpc_name else f"the Vpc of {subnet_label}"
+    refusal = check_vpc_access(objects, namespace, vpc_name, tenancy, shown_as=vpc_shown_as)
+    if refusal:
+        return refusal
+
+    name_in_cause = shown_as or f"{subnet} of Vpc {vpc_name}"
+    return _check_allowed_namespaces(namespace, subnet, name_in_cause, name_in_hint=subnet_label)
 
 
 def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: Tenancy) -> Iterator[Key]:
@@ -104,17 +113,17 @@ def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: 
 
     Only the Vpc of the Subnet in the namespace's label is considered.
     """
-    home = objects.get(Subnet, namespace.subnet)
-    if home is None or check_vpc_access(objects, namespace, home.spec.vpc, tenancy):
+    own_subnet = objects.get(Subnet, namespace.subnet)
+    if own_subnet is None or check_vpc_access(objects, namespace, own_subnet.spec.vpc, tenancy):
         return
-    vpc = Key("Vpc", home.spec.vpc)
+    vpc = Key("Vpc", own_subnet.spec.vpc)
     if kind == "Vpc" and objects.at(vpc):
         yield vpc
     elif kind == "Subnet":
-        for each in objects.referring(Subnet, vpc):
-            selector = each.spec.allowed_namespaces
+        for subnet in objects.referring(Subnet, vpc):
+            selector = subnet.spec.allowed_namespaces
             if selector is None or selector.matches(namespace.labels):
-                yield each.key
+                yield subnet.key
 
 
 def _revoked_refusal(namespace: Namespace) -> Refusal:
@@ -139,17 +148,16 @@ def check_label_not_lost(new: Namespace, old: Namespace | None) -> Refusal | Non
 
 
 def _check_allowed_namespaces(
-    namespace: Namespace, place: Vpc | Subnet, what: str, short: str
+    namespace: Namespace, network: Vpc | Subnet, name_in_cause: str, name_in_hint: str
 ) -> Refusal | None:
-    """Return a refusal if the selector of `place` excludes the namespace, and otherwise None.
-
-    The cause names the place as `what`, and the hint names it as `short`.
+    """Return a refusal if `spec.allowedNamespaces` of a Vpc or Subnet excludes the namespace, and otherwise
+    None. The last two arguments say how the messages call that network.
     """
-    selector = place.spec.allowed_namespaces
+    selector = network.spec.allowed_namespaces
     if selector is None or selector.matches(namespace.labels):
         return None
-    hint = f"select it in {_FIELD} of {short}"
-    return Refusal(f"{namespace} may not use {what}", hint, (namespace.key, place.key))
+    hint = f"select it in {_FIELD} of {name_in_hint}"
+    return Refusal(f"{namespace} may not use {name_in_cause}", hint, (namespace.key, network.key))
 
 
 def namespace_of(objects: Objects, resource: Resource) -> Namespace:
@@ -157,8 +165,8 @@ def namespace_of(objects: Objects, resource: Resource) -> Namespace:
 
     A lab creates a namespace only together with its first object.
     """
-    found = objects.get(Namespace, resource.namespace)
-    return found or Namespace.model_validate({"metadata": {"name": resource.namespace}})
+    namespace = objects.get(Namespace, resource.namespace)
+    return namespace or Namespace.model_validate({"metadata": {"name": resource.namespace}})
 
 
 def check_service_access(objects: Objects, service: Service, tenancy: Tenancy) -> Refusal | None:
@@ -178,25 +186,30 @@ def check_backend_access(
     Services of the cluster network are not checked.
     """
     target = backend.target_ref
-    is_own = target is not None and target.kind == "Pod" and target.namespace in ("", service.namespace)
-    if is_own or service.vpc == DEFAULT_VPC:
+    is_pod_of_same_namespace = (
+        target is not None and target.kind == "Pod" and target.namespace in ("", service.namespace)
+    )
+    if is_pod_of_same_namespace or service.vpc == DEFAULT_VPC:
         return None
     try:
         address = IPv4Network(backend.addresses[0])
     except (IndexError, ValueError):
         return None
-    for found in objects.ranges.overlapping(Key("Vpc", service.vpc), address):
-        if not found.is_pool:
-            home = namespace_of(objects, service)
+    for owned in objects.ranges.overlapping(Key("Vpc", service.vpc), address):
+        if not owned.is_pool:
+            namespace = namespace_of(objects, service)
             return check_subnet_access(
-                objects, home, found.owner.name, tenancy, called="the Subnet of this address"
+                objects, namespace, owned.owner.name, tenancy, shown_as="the Subnet of this address"
             )
     return None
 
 
 def is_restricted(vpc: Vpc, tenancy: Tenancy) -> bool:
+    """Return whether some namespaces may not use the Vpc."""
     selector = vpc.spec.allowed_namespaces
-    return tenancy.strict if selector is None else not selector.is_empty
+    if selector is None:
+        return tenancy.strict  # then only namespaces whose label names one of its Subnets may use it
+    return not selector.is_empty
 
 
 def services_affected_by(objects: Objects, changed: Resource, tenancy: Tenancy) -> Iterator[Service]:
@@ -208,10 +221,11 @@ def services_affected_by(objects: Objects, changed: Resource, tenancy: Tenancy) 
             yield from objects.inside(Service, changed.name)
         case Vpc() if changed.name != DEFAULT_VPC:
             yield from objects.referring(Service, changed)
-        case Subnet() if changed.spec.allowed_namespaces or (
-            tenancy.strict and changed.name != DEFAULT_SUBNET
-        ):
-            yield from objects.referring(Service, Key("Vpc", changed.spec.vpc))
+        case Subnet():
+            # With strict tenancy, a Subnet also gives access to its Vpc, to the namespaces that name it.
+            gives_access_to_vpc = tenancy.strict and changed.name != DEFAULT_SUBNET
+            if changed.spec.allowed_namespaces or gives_access_to_vpc:
+                yield from objects.referring(Service, Key("Vpc", changed.spec.vpc))
 
 
 # Admission
@@ -255,10 +269,11 @@ def validate_service(
 
 
 def check_namespace_selector(new: Vpc | Subnet) -> Iterator[Refusal]:
-    found = new.spec.allowed_namespaces
-    if found is None:
+    """Refuse a `spec.allowedNamespaces` that is invalid, or that is set on the cluster network."""
+    selector = new.spec.allowed_namespaces
+    if selector is None:
         return
     if new.name in (DEFAULT_VPC, DEFAULT_SUBNET):
         hint = "with the chart's tenancy.strict, namespaces that name a Subnet cannot use it"
         yield Refusal(f"{_FIELD}: the cluster network takes no selector", hint)
-    yield from check_match_expressions(_FIELD, found)
+    yield from check_match_expressions(_FIELD, selector)

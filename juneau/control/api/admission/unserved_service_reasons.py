@@ -41,7 +41,8 @@ def find_problems(
         yield "OutsideServiceCIDR", Refusal(cause, SERVICE_CIDR_HINT)
     if slices is None:
         slices = objects.referring(EndpointSlice, service)
-    for backend in (each for found in slices for each in found.endpoints or ()):
+    backends = (backend for endpoint_slice in slices for backend in endpoint_slice.endpoints or ())
+    for backend in backends:
         refusal = tenancy.check_backend_access(objects, service, backend, installation.tenancy)
         if refusal:
             cause = f"{backend.addresses[0]} of its EndpointSlices is left out: {refusal.cause}"

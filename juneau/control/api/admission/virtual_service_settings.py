@@ -17,32 +17,47 @@ _FIELD = "spec.virtualServices"
 
 
 def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
-    removed = old.spec.virtual_services.keys() - new.spec.virtual_services.keys() if old else set()
+    """Refuse changed settings of a Vpc's virtual services that are invalid, alone or merged with those of one
+    of its Subnets.
+    """
     services = _services_by_name(installation)
-    changed = dict(_changed_settings(new, old)) | {name: {} for name in removed & services.keys()}
-    for name, given in changed.items():
-        refusals = list(_check_service_settings(new, name, installation, given))
+    changed = dict(_changed_settings(new, old))
+    if old is not None:
+        # Removing a service's settings is a change too, because those of a Subnet may depend on them.
+        removed_names = old.spec.virtual_services.keys() - new.spec.virtual_services.keys()
+        changed |= {name: {} for name in removed_names & services.keys()}
+
+    for name, vpc_settings in changed.items():
+        refusals = list(_check_service_settings(new, name, installation, vpc_settings))
         if refusals:
             yield from refusals
             continue
-        # The merged settings must be valid too. The controller checks Subnets created before the Vpc.
+        if old is None:
+            continue  # the controller checks the Subnets that were created before their Vpc
+
         model = services[name].settings or ServiceSettings
-        for subnet in objects.referring(Subnet, new) if old else ():
-            own = subnet.spec.virtual_services.get(name)
-            if own:
-                own = own | {key: [] for key in long_lists(model, own)}  # checked when they were written
-                for refusal in _check_service_settings(new, name, installation, given, own):
-                    yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, (subnet.key,))
+        for subnet in objects.referring(Subnet, new):
+            subnet_settings = subnet.spec.virtual_services.get(name)
+            if not subnet_settings:
+                continue
+            # Leave out the Subnet's long lists, which were checked when they were written.
+            shortened = subnet_settings | {key: [] for key in long_lists(model, subnet_settings)}
+            for refusal in _check_service_settings(new, name, installation, vpc_settings, shortened):
+                yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, (subnet.key,))
 
 
 def check_subnet(
     objects: Objects, new: Subnet, old: Subnet | None, installation: Installation
 ) -> Iterator[Refusal]:
+    """Refuse changed settings of a Subnet's virtual services that are invalid when merged with those of its
+    Vpc.
+    """
     vpc = objects.get(Vpc, new.spec.vpc)
     services = _services_by_name(installation)
-    for name, given in _changed_settings(new, old):
+    for name, settings in _changed_settings(new, old):
         inherited = vpc.spec.virtual_services.get(name, {}) if vpc else {}
-        for refusal in _check_service_settings(new, name, installation, inherited, given):
+        for refusal in _check_service_settings(new, name, installation, inherited, settings):
+            # A Vpc that is created later may supply the missing settings, so then the Subnet only waits.
             may_be_completed = vpc is None and name in services
             yield refusal._replace(because=(Key("Vpc", new.spec.vpc),), waits=may_be_completed)
 
@@ -57,13 +72,20 @@ def _changed_settings(new: Vpc | Subnet, old: Vpc | Subnet | None) -> Iterator[t
     Only these are validated, because settings for an earlier version of a service must not prevent other
     changes.
     """
-    before = old.spec.virtual_services if old else {}
-    return ((name, given) for name, given in new.spec.virtual_services.items() if before.get(name) != given)
+    old_settings = old.spec.virtual_services if old else {}
+    return (
+        (name, settings)
+        for name, settings in new.spec.virtual_services.items()
+        if old_settings.get(name) != settings
+    )
 
 
 def _check_service_settings(
     new: Vpc | Subnet, name: str, installation: Installation, *levels: Mapping[str, Any]
 ) -> Iterator[Refusal]:
+    """Refuse the settings of the virtual service `name` if it is not installed, or if they are invalid.
+    `levels` are merged, and the last takes precedence.
+    """
     services = _services_by_name(installation)
     if name not in services:
         hint = did_you_mean(name, sorted(services))

@@ -41,6 +41,7 @@ def _check_cidrs_of_vpc(objects: Objects, vpc: Vpc, installation: Installation) 
 
 
 def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
+    """Refuse to turn on `spec.apiServer` in Vpc `default`, or in a Vpc that uses the API server's address."""
     if not new.spec.api_server or (old and old.spec.api_server):
         return
     if new.name == DEFAULT_VPC:
@@ -50,8 +51,9 @@ def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Install
 
 
 def check_subnet(objects: Objects, new: Subnet, installation: Installation) -> Iterator[Refusal]:
+    """Refuse a Subnet that contains the API server's ClusterIP, if its Vpc has `spec.apiServer`."""
     vpc = objects.get(Vpc, new.spec.vpc)
-    at = api_server_address(objects, installation)
-    if vpc is not None and vpc.spec.api_server and at in new.spec.cidr:
-        cause = f"spec.cidr {new.spec.cidr} has the API server's address {at}"
+    address = api_server_address(objects, installation)
+    if vpc is not None and vpc.spec.api_server and address in new.spec.cidr:
+        cause = f"spec.cidr {new.spec.cidr} has the API server's address {address}"
         yield Refusal(cause, f"{vpc} has spec.apiServer; take a range such as 10.80.0.0/24", (vpc.key,))

@@ -22,6 +22,7 @@ def with_key_kept(new: Vpc, old: Vpc) -> Vpc:
 
 
 def check_key_is_unique(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator[Refusal]:
+    """Refuse a new Vpc whose annotation has the storage key of another Vpc, and so would share its data."""
     key = recorded_key(new)
     if old is not None or not key:
         return
@@ -34,9 +35,9 @@ def check_key_is_unique(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator
             yield Refusal(cause, "leave the annotation out", (other.key,))
 
 
-def warn_if_key_is_not_restored(given: Vpc, old: Vpc) -> Iterator[Refusal]:
-    """Warn if a backup is applied over a Vpc that was created again. `given` is the Vpc before mutation."""
-    key = recorded_key(given)
+def warn_if_key_is_not_restored(written: Vpc, old: Vpc) -> Iterator[Refusal]:
+    """Warn if a backup is applied over a Vpc that was created again. `written` is the Vpc before mutation."""
+    key = recorded_key(written)
     if key and key != key_of(old):
         cause = f"its storage key stays {key_of(old)}, so services do not find the data of {key}"
         yield Refusal(cause, "to restore that key, delete the Vpc and then apply the backup")

@@ -52,119 +52,140 @@ _MAX_LISTED_SERVICES: Final = 3
 
 
 def find_warnings(
-    objects: Objects, given: Resource, made: Resource, old: Resource | None, installation: Installation
+    objects: Objects, written: Resource, mutated: Resource, old: Resource | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Yield the warnings about an admitted change.
 
-    `given` is the object as its author wrote it, and `made` is the object after mutation.
+    `written` is the object as its author wrote it, and `mutated` is the object after mutation.
     """
     # Isolation that the change removes. A Subnet without a setting falls back to that of its Vpc.
-    inherited = objects.get(Vpc, made.spec.vpc) if isinstance(made, Subnet) else None
-    yield from (Refusal(str(each)) for each in find_removed_allowlists(made, old, inherited))
+    inherited = objects.get(Vpc, mutated.spec.vpc) if isinstance(mutated, Subnet) else None
+    yield from (Refusal(str(removal)) for removal in find_removed_allowlists(mutated, old, inherited))
 
     # Features whose fields must agree between objects.
-    if isinstance(made, NATGateway | Vpc | Subnet):
-        yield from nat_gateways.warn_of_differing_allowlists(objects, made)
-        yield from egress_addresses.warnings(objects, made)
-    if isinstance(made, Vpc):
-        yield from bandwidth.warn_if_not_enforced(objects, made)
-        yield from link_local_pools.warnings(made, old)
-        yield from caller_addresses.vpc_warnings(objects, made, old)
-    if isinstance(given, Vpc) and isinstance(old, Vpc):
-        yield from vpc_storage_keys.warn_if_key_is_not_restored(given, old)
-    yield from routers.warnings(objects, made, installation)
-    yield from routed_subnets.warnings(objects, made, old)
+    if isinstance(mutated, NATGateway | Vpc | Subnet):
+        yield from nat_gateways.warn_of_differing_allowlists(objects, mutated)
+        yield from egress_addresses.warnings(objects, mutated)
+    if isinstance(mutated, Vpc):
+        yield from bandwidth.warn_if_not_enforced(objects, mutated)
+        yield from link_local_pools.warnings(mutated, old)
+        yield from caller_addresses.vpc_warnings(objects, mutated, old)
+    if isinstance(written, Vpc) and isinstance(old, Vpc):
+        yield from vpc_storage_keys.warn_if_key_is_not_restored(written, old)
+    yield from routers.warnings(objects, mutated, installation)
+    yield from routed_subnets.warnings(objects, mutated, old)
 
     # The rest by kind. What cannot change later gets its warning only at the creation.
-    match given, made:
+    match written, mutated:
         case Pod(), Pod() if old is None:
-            yield from _warn_of_ineffective_label(made, "subnet", made.subnet)
-            yield from _pod_warnings(objects, given, made)
-            yield from _warn_of_deleted_network(objects, made)
-            yield from client_configuration_warnings.find_warnings(objects, made, installation)
-            yield from copied_pod_warnings.warn_of_copied_settings(objects, given, made, installation)
-            yield from caller_addresses.backend_warnings(objects, made, "it is")
-        case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(given, old):
+            yield from _warn_of_ineffective_label(mutated)
+            yield from _pod_warnings(objects, written, mutated)
+            yield from _warn_of_deleted_network(objects, mutated)
+            yield from client_configuration_warnings.find_warnings(objects, mutated, installation)
+            yield from copied_pod_warnings.warn_of_copied_settings(objects, written, mutated, installation)
+            yield from caller_addresses.backend_warnings(objects, mutated, "it is")
+        case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(written, old):
             cause = f"init container {address_check.NAME} keeps its image"
             yield Refusal(cause, "new Pods get the one in the chart's value initImage")
         case Service(), Service():
-            yield from _service_warnings(objects, given, made, old, installation)
+            yield from _service_warnings(objects, written, mutated, old, installation)
         case _, ClusterNetworkPolicy():
-            yield from map(Refusal, cluster_policy_of(made).shortfalls)
+            yield from map(Refusal, cluster_policy_of(mutated).shortfalls)
         case _, NetworkPolicy():
-            yield from map(Refusal, unenforced_part_messages(made))
-            yield from netpol_snat_warnings.warn_of_unmatched_clients(objects, made)
-        case _, Namespace() if made.subnet != (old.subnet if isinstance(old, Namespace) else ""):
-            yield from _namespace_warnings(objects, made)
-        case _, Subnet() if old is None and made.name != DEFAULT_SUBNET:
+            yield from map(Refusal, unenforced_part_messages(mutated))
+            yield from netpol_snat_warnings.warn_of_unmatched_clients(objects, mutated)
+        case _, Namespace() if mutated.subnet != (old.subnet if isinstance(old, Namespace) else ""):
+            yield from _namespace_warnings(objects, mutated)
+        case _, Subnet() if old is None and mutated.name != DEFAULT_SUBNET:
             yield from cluster_cidrs.check_pod_and_node_overlap(
-                objects, "spec.cidr", made.spec.cidr, installation
+                objects, "spec.cidr", mutated.spec.cidr, installation
             )
         case _, NATGateway():
-            yield from nat_gateways.warn_of_ineffective_cidrs(made, installation)
-            yield from nat_gateways.warn_of_untrusted_upstreams(objects, made)
-        case _, Vpc() if made.name == DEFAULT_VPC and made.spec.endpoint_pool:
-            for cidr in made.spec.endpoint_pool.cidrs:
+            yield from nat_gateways.warn_of_ineffective_cidrs(mutated, installation)
+            yield from nat_gateways.warn_of_untrusted_upstreams(objects, mutated)
+        case _, Vpc() if mutated.name == DEFAULT_VPC and mutated.spec.endpoint_pool:
+            for cidr in mutated.spec.endpoint_pool.cidrs:
                 yield from cluster_cidrs.check_pod_and_node_overlap(
                     objects, "endpoint pool", cidr, installation
                 )
 
 
 def _service_warnings(
-    objects: Objects, given: Service, made: Service, old: Resource | None, installation: Installation
+    objects: Objects, written: Service, mutated: Service, old: Resource | None, installation: Installation
 ) -> Iterator[Refusal]:
-    yield from caller_addresses.service_warnings(objects, made)
-    yield from _warn_of_ineffective_label(made, "vpc", made.vpc)
-    yield from _warn_of_ineffective_label(made, "subnet", made.vpc, annotation="vpc")
+    """Yield the warnings about a Service. `written` is the Service before mutation."""
+    yield from caller_addresses.service_warnings(objects, mutated)
+    yield from _warn_of_ineffective_label(mutated)
     if isinstance(old, Service):
-        yield from _warn_of_omitted_vpc_annotation(objects, given, made, old)
-    for _, problem in unserved_service_reasons.find_problems(objects, made, installation):
+        yield from _warn_of_omitted_vpc_annotation(objects, written, mutated, old)
+    for _, problem in unserved_service_reasons.find_problems(objects, mutated, installation):
         yield problem
-    closed_ports = node_port_and_ingress.why_node_ports_are_closed(objects, made)
+    closed_ports = node_port_and_ingress.why_node_ports_are_closed(objects, mutated)
     if closed_ports:
         yield closed_ports
-    yield from node_port_and_ingress.warn_of_ignored_fields(made, objects.get(Vpc, made.vpc))
+    yield from node_port_and_ingress.warn_of_ignored_fields(mutated, objects.get(Vpc, mutated.vpc))
 
 
-def _warn_of_ineffective_label(
-    made: Pod | Service, key: str, place: str, annotation: str = ""
-) -> Iterator[Refusal]:
-    """Warn if a Pod or Service has juneau's label `key`, which does not place it in a Subnet or Vpc.
-
-    `place` is the name of the Subnet or Vpc that the object is in. `annotation` is the key of the annotation
-    to suggest, if it is not `key`. There is no warning if the label's value is `place` or, with `annotation`,
-    if `place` is not `default`: then the label may be meant for selectors.
+def _warn_of_ineffective_label(resource: Pod | Service) -> Iterator[Refusal]:
+    """Warn if a Pod or Service has a label where its author probably meant juneau's annotation. Only the
+    annotation places it in a Subnet or Vpc.
     """
-    value = made.metadata.labels.get(ANNOTATION + key)
-    is_placed = place != DEFAULT_VPC if annotation else value == place
-    if value is not None and not is_placed:
-        where = f"{'Subnet' if isinstance(made, Pod) else 'Vpc'} {place}"
-        cause = f"label {ANNOTATION}{key} has no effect on a {made.kind}, so it is in {where}"
-        yield Refusal(cause, f"write the annotation {ANNOTATION}{annotation or key}")
+    labels = resource.metadata.labels
+
+    def warning(label: str, location: str, annotation: str) -> Refusal:
+        cause = f"label {ANNOTATION}{label} has no effect on a {resource.kind}, so it is in {location}"
+        return Refusal(cause, f"write the annotation {ANNOTATION}{annotation}")
+
+    # A label that agrees with where the object is may be meant for selectors, so it gets no warning.
+    if isinstance(resource, Pod):
+        if labels.get(f"{ANNOTATION}subnet") not in (None, resource.subnet):
+            yield warning("subnet", f"Subnet {resource.subnet}", annotation="subnet")
+        return
+    if labels.get(f"{ANNOTATION}vpc") not in (None, resource.vpc):
+        yield warning("vpc", f"Vpc {resource.vpc}", annotation="vpc")
+    if f"{ANNOTATION}subnet" in labels and resource.vpc == DEFAULT_VPC:
+        yield warning("subnet", f"Vpc {resource.vpc}", annotation="vpc")
 
 
-def _pod_warnings(objects: Objects, given: Pod, made: Pod) -> Iterator[Refusal]:
-    subnet = subnet_of(objects, made)
+def _pod_warnings(objects: Objects, written: Pod, mutated: Pod) -> Iterator[Refusal]:
+    """Warn of settings of a new Pod that do not work as written in its Subnet. `written` is the Pod before
+    mutation.
+    """
+    subnet = subnet_of(objects, mutated)
     if subnet is None:
         return
-    servers = set(made.spec.dns_config.nameservers)
-    domains = set(made.spec.dns_config.searches)
-    lost = [s for s in given.spec.dns_config.nameservers if s not in servers]
-    if lost:
-        yield Refusal(f"dnsConfig.nameservers: {', '.join(lost)} left out, because a Pod can have only three")
-    lost = [s for s in given.spec.dns_config.searches if s not in domains]
-    if lost:
-        yield Refusal(f"dnsConfig.searches: {', '.join(lost)} left out, because the list would be too long")
-    for host in probe_finder.hosts(made.to_json().get("spec", {})):
+
+    # juneau puts its own DNS entries first, which may push out the author's.
+    servers = set(mutated.spec.dns_config.nameservers)
+    domains = set(mutated.spec.dns_config.searches)
+    dropped = [s for s in written.spec.dns_config.nameservers if s not in servers]
+    if dropped:
+        yield Refusal(
+            f"dnsConfig.nameservers: {', '.join(dropped)} left out, because a Pod can have only three"
+        )
+    dropped = [s for s in written.spec.dns_config.searches if s not in domains]
+    if dropped:
+        yield Refusal(
+            f"dnsConfig.searches: {', '.join(dropped)} left out, because the list would be too long"
+        )
+
+    # The kubelet calls probes from the node's network, which has no route into the Vpc.
+    for host in probe_finder.hosts(mutated.to_json().get("spec", {})):
         with suppress(ValueError):  # a name, which the node resolves
-            for found in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
-                vpc = Key("Vpc", found.vpc)  # the Subnet may be another tenant's
+            for owned in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
+                vpc = Key("Vpc", owned.vpc)  # the Subnet may be another tenant's
                 cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {vpc}"
                 yield Refusal(cause, "leave host out to call the Pod itself, or use exec")
-    completed = _containers_by_name(made)
-    for name, container in _containers_by_name(given).items():
-        own = {each.name for each in container.env}
-        added = [each.name for each in completed.get(name, container).env if each.name not in own]
+
+    # A variable that juneau adds to `env` hides one of the same name in `envFrom`.
+    mutated_containers = _containers_by_name(mutated)
+    for name, container in _containers_by_name(written).items():
+        own_names = {variable.name for variable in container.env}
+        added = [
+            variable.name
+            for variable in mutated_containers.get(name, container).env
+            if variable.name not in own_names
+        ]
         if added and (container.model_extra or {}).get("envFrom"):
             cause = f"container {name}: juneau sets {', '.join(added)}, which takes precedence over envFrom"
             yield Refusal(cause, "to keep another value, name the variable in env")
@@ -183,45 +204,48 @@ def _warn_of_deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
 
 
 def _containers_by_name(pod: Pod) -> dict[str, Container]:
-    return {each.name: each for each in (*pod.spec.init_containers, *pod.spec.containers)}
+    return {container.name: container for container in (*pod.spec.init_containers, *pod.spec.containers)}
 
 
 def _warn_of_omitted_vpc_annotation(
-    objects: Objects, given: Service, made: Service, old: Service
+    objects: Objects, written: Service, mutated: Service, old: Service
 ) -> Iterator[Refusal]:
     """Warn if an update omits the Service's Vpc annotation, as a reapplied manifest does, and the Service
     thereby moves to the cluster network or stays in a Vpc other than that of its namespace.
     """
-    if given.metadata.annotation("vpc") or old.vpc == DEFAULT_VPC or old.awaited_subnet:
+    if written.metadata.annotation("vpc") or old.vpc == DEFAULT_VPC or old.awaited_subnet:
         return
     hint = f"to choose its Vpc, write the annotation {ANNOTATION}vpc"
-    namespace = objects.get(Namespace, made.namespace)
+    namespace = objects.get(Namespace, mutated.namespace)
     subnet = objects.get(Subnet, namespace.subnet) if namespace else None
-    if made.vpc != old.vpc:
+    if mutated.vpc != old.vpc:
         yield Refusal(f"it moves from Vpc {old.vpc} to the cluster network", hint)
-    elif subnet is None or subnet.spec.vpc != made.vpc:
+    elif subnet is None or subnet.spec.vpc != mutated.vpc:
         yield Refusal(f"it stays in Vpc {old.vpc}, which is not that of its namespace", hint)
 
 
-def _namespace_warnings(objects: Objects, made: Namespace) -> Iterator[Refusal]:
-    if made.subnet == REVOKED:
+def _namespace_warnings(objects: Objects, namespace: Namespace) -> Iterator[Refusal]:
+    """Warn if the new value of a namespace's label `subnet` names a missing Subnet, or leaves its Services in
+    another Vpc than its new Pods.
+    """
+    if namespace.subnet == REVOKED:
         return
-    key = Key("Subnet", made.subnet or DEFAULT_SUBNET)
+    key = Key("Subnet", namespace.subnet or DEFAULT_SUBNET)
     missing = check_exists(objects, f"label {ANNOTATION}subnet", key) if key.name != DEFAULT_SUBNET else None
     if missing:
         cause = f"{missing.cause}, so new Pods are refused until it is created"
         yield Refusal(cause, missing.hint, missing.because)
 
     subnet = objects.get(Subnet, key.name)
-    services = [each for each in objects.inside(Service, made.name) if each.spec.selector]
+    services = [service for service in objects.inside(Service, namespace.name) if service.spec.selector]
     if subnet:
-        left = [each.name for each in services if each.vpc != subnet.spec.vpc]
+        left_behind = [service.name for service in services if service.vpc != subnet.spec.vpc]
     else:
         # The Subnet may yet be created in the Vpc of the Services, unless that is the cluster network.
-        left = [each.name for each in services if each.vpc == DEFAULT_VPC]
-    if left:
-        names = ", ".join(left[:_MAX_LISTED_SERVICES])
-        if len(left) > _MAX_LISTED_SERVICES:
+        left_behind = [service.name for service in services if service.vpc == DEFAULT_VPC]
+    if left_behind:
+        names = ", ".join(left_behind[:_MAX_LISTED_SERVICES])
+        if len(left_behind) > _MAX_LISTED_SERVICES:
             names += ", …"
         cause = f"its Services stay where they are, and will not reach new Pods in {key}: {names}"
         yield Refusal(cause, f"when you replace the Pods, give the Services the annotation {ANNOTATION}vpc")
