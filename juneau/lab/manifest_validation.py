@@ -15,7 +15,7 @@ from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError,
 from juneau.control.api.manifest.manifest_order import in_creation_order
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.control.api.resources.lab_emulated_kinds import Workload
-from juneau.control.controllers.bootstrap import resources
+from juneau.control.controllers.bootstrap import initial_objects
 from juneau.lab.kube import built_in_kind_validation
 from juneau.lab.kube.pod_service_emulation import LabAdmission, api_service
 from juneau.lab.kube.workload_controllers import numbers, pod_of
@@ -113,7 +113,7 @@ def _by_workload(problems: Sequence[Problem], authors: Mapping[tuple[str, str], 
 
 def _existing(found: Installation) -> Objects:
     objects = Objects()
-    for resource in resources(found):
+    for resource in initial_objects(found):
         objects.put(resource)
     return objects
 

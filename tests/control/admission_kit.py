@@ -11,7 +11,7 @@ from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import BY_KIND, Resource
-from juneau.control.controllers.bootstrap import resources
+from juneau.control.controllers.bootstrap import initial_objects
 from juneau.model.addressing import InstalledService
 from juneau.model.virtual_service_settings import ServiceSettings
 
@@ -39,7 +39,7 @@ INSTALLATION = Installation(
 def existing(*documents: str) -> Objects:
     """Return the objects of a new cluster, and these."""
     found = Objects()
-    for resource in (*resources(INSTALLATION), *parse(*documents)):
+    for resource in (*initial_objects(INSTALLATION), *parse(*documents)):
         found.put(resource)
     return found
 

@@ -33,7 +33,7 @@ async def test_an_object_that_changes_while_it_is_processed_is_requeued():
 
 
 async def test_kinds_that_come_last_wait_until_the_others_are_done():
-    queue = WorkQueue(last={"RouteTable"})
+    queue = WorkQueue(low_priority={"RouteTable"})
     for key in (TABLE, SUBNET):
         queue.add(key)
     assert await queue.take() == SUBNET

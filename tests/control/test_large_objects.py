@@ -249,7 +249,7 @@ async def test_a_route_costs_the_same_however_many_subnets_are_on_the_other_side
         routes = [{"dst": each, "via": {"type": next(iter(via)), **via}} for each in targets]
         table = resource(ours("RouteTable", "blue", vpc="blue", routes=routes))
         with counted_calls() as counted:
-            resolved = await found._routes(table, resource(ours("Vpc", "blue")))
+            resolved = await found._resolve_routes(table, resource(ours("Vpc", "blue")))
         assert [each.state for each in resolved] == ["Active"] * count + ["Blackhole"] * 2
         return counted.total
 

@@ -46,7 +46,7 @@ _ONLY_WHILE_FALSE: Final = (WITHIN_LIMITS, ADDRESS_KEPT, SERVICES_CONFIGURED, CA
 """The types of the conditions that exist only while they are False. `Controller.report` removes such a
 condition from an object's status unless it is passed again.
 """
-_MESSAGE: Final = 1024
+_MAX_MESSAGE_LENGTH: Final = 1024
 """The most characters in a condition's message. A longer one, such as a list of a tenant's ports or names,
 loses its middle, because the schema would refuse it.
 """
@@ -78,11 +78,11 @@ class Controller(Generic[R]):
         self.store = store
         self.installation = installation
         self._informer = informer
-        self._refused: dict[Key, frozenset[Key]] = {}
+        self._refusal_causes: dict[Key, frozenset[Key]] = {}
         """For the key of each object that was reported as violating an admission rule, the keys of the
         objects whose change may end the violation. They include its own.
         """
-        self._stopping: dict[Key, dict[Key, None]] = {}
+        self._refused_because_of: dict[Key, dict[Key, None]] = {}
         """For each object that is involved in the violation of an admission rule, the violating objects, as
         an ordered set. They are reconciled again when the involved object changes.
         """
@@ -140,18 +140,19 @@ class Controller(Generic[R]):
         """Return the objects that were reported as violating an admission rule because of the object
         `changed`, and forget those violations. The caller must reconcile them again.
         """
-        if not self._refused:
+        if not self._refusal_causes:
             return []
-        found = [*self._stopping.get(changed, ())]
-        for key in found:
+        refused_keys = [*self._refused_because_of.get(changed, ())]
+        for key in refused_keys:
             self._forget_refusal(key)
-        return found
+        return refused_keys
 
     def _forget_refusal(self, key: Key) -> None:
-        for reason in self._refused.pop(key, ()):
-            del self._stopping[reason][key]
-            if not self._stopping[reason]:
-                del self._stopping[reason]
+        """Forget that the object `key` violates an admission rule, and which objects were involved."""
+        for cause in self._refusal_causes.pop(key, ()):
+            del self._refused_because_of[cause][key]
+            if not self._refused_because_of[cause]:
+                del self._refused_because_of[cause]
 
     def refusal(self, resource: R, reason: str, refusals: Iterable[Refusal]) -> Condition | None:
         """Return a False Ready condition with `reason` for the first of `refusals`, or None if there is none.
@@ -160,31 +161,37 @@ class Controller(Generic[R]):
         Controllers repeat admission rules, because admission cannot check a rule while one of its objects is
         missing, or is created at the same moment.
         """
-        for found in refusals:
-            self._forget_refusal(resource.key)
-            self._refused[resource.key] = frozenset((resource.key, *found.because))
-            for key in self._refused[resource.key]:
-                self._stopping.setdefault(key, {})[resource.key] = None
-            return ready(False, reason, found.message)
-        return None
+        refusal = next(iter(refusals), None)
+        if refusal is None:
+            return None
+
+        self._forget_refusal(resource.key)
+        causes = frozenset((resource.key, *refusal.because))
+        self._refusal_causes[resource.key] = causes
+        for cause in causes:
+            self._refused_because_of.setdefault(cause, {})[resource.key] = None
+        return ready(False, reason, refusal.message)
 
     def missing(self, *needed: Key) -> Condition | None:
         """Return a False Ready condition that names the first of these objects that does not exist, or None
         if all exist.
         """
-        return next((absent(key) for key in needed if self.objects.at(key) is None), None)
+        for key in needed:
+            if self.objects.at(key) is None:
+                return absent(key)
+        return None
 
-    def not_allowed(self, inside: Resource, subnet: str) -> Refusal | None:
-        """Return why the namespace of the object `inside` may not use `subnet`, or None if it may."""
-        namespace = tenancy.namespace_of(self.objects, inside)
+    def not_allowed(self, resource: Resource, subnet: str) -> Refusal | None:
+        """Return why the namespace of `resource` may not use `subnet`, or None if it may."""
+        namespace = tenancy.namespace_of(self.objects, resource)
         return tenancy.check_subnet_access(self.objects, namespace, subnet, self.installation.tenancy)
 
     def above_limits(self, resource: R) -> Condition | None:
         """Return the False condition WithinLimits if the object exceeds a limit on its lists, and otherwise
         None. Such an object was stored before the limit existed, or without admission.
         """
-        for found in size_limits.exceeded_limits(self.objects, resource, resource):
-            text = f"{found}; {found.limit.stored}, but it cannot grow: {found.limit.hint}"
+        for excess in size_limits.exceeded_limits(self.objects, resource, resource):
+            text = f"{excess}; {excess.limit.stored}, but it cannot grow: {excess.limit.hint}"
             return condition(WITHIN_LIMITS, False, "TooLarge", text)
         return None
 
@@ -199,34 +206,35 @@ class Controller(Generic[R]):
         """
         if FINALIZER not in resource.metadata.finalizers:
             return
-        waits = self._waits_for(resource)
-        if not waits:
+        wait_message = self._deletion_wait_message(resource)
+        if not wait_message:  # no object uses it
             self.learn(await self.store.update(resource.without_finalizer(FINALIZER)))
         elif self.works_while_deleted:
             await self.reconcile(resource)
         else:
-            await self.report(resource, ready(False, DELETING, waits))
+            await self.report(resource, ready(False, DELETING, wait_message))
 
-    def _waits_for(self, deleted: Resource) -> str:
-        found = find_blocking_user(self.objects, deleted)
-        if found:
-            reference, user = found
+    def _deletion_wait_message(self, deleted: Resource) -> str:
+        """Return a message that names an object which still uses `deleted`, or "" if none does."""
+        blocker = find_blocking_user(self.objects, deleted)
+        if blocker:
+            reference, user = blocker
             return f"waits until {user} is deleted, which uses it ({reference.field})"
         return ""
 
-    def _while_deleted(self, resource: R, state: Condition) -> Condition:
-        """Return the condition `state` as it is reported for an object that is being deleted. The message of
-        a Ready condition then names an object that still uses `resource`, if there is one. Other conditions
-        are unchanged.
+    def _condition_during_deletion(self, resource: R, original: Condition) -> Condition:
+        """Return the condition `original` as it is reported for an object that is being deleted. The message
+        of a Ready condition then names an object that still uses `resource`, if there is one. Other
+        conditions are unchanged.
         """
-        if state.type != "Ready" or state.reason == DELETING:
-            return state
-        waits = self._waits_for(resource)
-        if not waits:
-            return state
-        if state.status == "True":
-            return ready(True, DELETING, waits)
-        return ready(False, state.reason, f"{state.message}; its deletion {waits}")
+        if original.type != "Ready" or original.reason == DELETING:
+            return original
+        wait_message = self._deletion_wait_message(resource)
+        if not wait_message:
+            return original
+        if original.status == "True":
+            return ready(True, DELETING, wait_message)
+        return ready(False, original.reason, f"{original.message}; its deletion {wait_message}")
 
     async def report(self, resource: R, *conditions: Condition, **fields: Any) -> R:
         """Write the status if it differs: its `conditions`, and other `fields` by their Python name. Return
@@ -236,35 +244,43 @@ class Controller(Generic[R]):
         that exist only while they are False, such as AddressKept: these are removed unless they are passed
         again.
         """
-        old: Any = resource.status  # type: ignore[attr-defined]
-        generation = resource.metadata.generation
         if resource.is_deleted:
-            conditions = tuple(self._while_deleted(resource, each) for each in conditions)
+            conditions = tuple(self._condition_during_deletion(resource, passed) for passed in conditions)
         excess = self.above_limits(resource)
         if excess:
             conditions += (excess,)
-        new = old.model_copy(update=fields).with_conditions(conditions, generation=generation)
-        if any(each.type in _ONLY_WHILE_FALSE for each in new.conditions):
-            ended = set(_ONLY_WHILE_FALSE) - {each.type for each in conditions}
-            kept = tuple(each for each in new.conditions if each.type not in ended)
-            new = new.model_copy(update={"conditions": kept})
-        if new != old:
-            changed = resource.model_copy(update={"status": new})
+
+        old_status: Any = resource.status  # type: ignore[attr-defined]
+        generation = resource.metadata.generation
+        new_status = old_status.model_copy(update=fields).with_conditions(conditions, generation=generation)
+
+        # Remove the conditions of problems that have ended.
+        ended_types = set(_ONLY_WHILE_FALSE) - {passed.type for passed in conditions}
+        if any(current.type in ended_types for current in new_status.conditions):
+            remaining = tuple(current for current in new_status.conditions if current.type not in ended_types)
+            new_status = new_status.model_copy(update={"conditions": remaining})
+
+        if new_status != old_status:
+            changed = resource.model_copy(update={"status": new_status})
             resource = await self.store.apply_status(changed, self.manager)
             self.learn(resource)
         return resource
 
-    async def report_with_vpc_uid(self, resource: R, vpc: str, *conditions: Condition, **fields: Any) -> R:
-        """Like `report`, and also write the uid of the Vpc named `vpc` into `status.vpcUID`. While that Vpc
-        is missing, the earlier uid stays.
+    async def report_with_vpc_uid(
+        self, resource: R, vpc_name: str, *conditions: Condition, **fields: Any
+    ) -> R:
+        """Like `report`, and also write the uid of the Vpc named `vpc_name` into `status.vpcUID`. While that
+        Vpc is missing, the earlier uid stays.
         """
-        found = self.objects.at(Key("Vpc", vpc))
-        if found is not None and vpc != DEFAULT_VPC:  # the cluster network never goes to another tenant
+        vpc = self.objects.at(Key("Vpc", vpc_name))
+        if vpc is not None and vpc_name != DEFAULT_VPC:  # the cluster network never goes to another tenant
             try:
-                return await self.report(resource, *conditions, vpc_uid=found.metadata.uid, **fields)
+                return await self.report(resource, *conditions, vpc_uid=vpc.metadata.uid, **fields)
             except StoreError as error:
                 if ".status.vpcUID" not in str(error):
                     raise
+
+                # The CRD is of an earlier release. The rest of the status must still be written.
                 log.warning("%s: the CRD lacks status.vpcUID (update the CRDs)", resource)
                 fields["vpc_uid"] = ""
         return await self.report(resource, *conditions, **fields)
@@ -283,70 +299,86 @@ class Controller(Generic[R]):
         The write needs the webhooks. If it fails, the object still works, so no condition changes: an
         exception only requeues the reconcile.
         """
-        found = self.objects.at(key)
-        if found is None or found.is_deleted or annotations.items() <= found.metadata.annotations.items():
+        resource = self.objects.at(key)
+        if resource is None or resource.is_deleted:
             return
-        changed = found.with_metadata(annotations=annotations)
+        if annotations.items() <= resource.metadata.annotations.items():
+            return  # it has them already
+
+        changed = resource.with_metadata(annotations=annotations)
         try:
             self.learn(await self.store.annotate(changed))
         except (Conflict, NotFound):
-            raise
+            raise  # the cache is stale, which the manager handles
         except StoreError as error:
             log.warning("%s: write the annotation %s: %s", key, ", ".join(annotations), error)
             raise TryAgain(str(error)) from error
 
-    async def own(self, owner: Resource, wanted: C, keepers: tuple[OwnerReference, ...] = ()) -> C | None:
-        """Create or update `wanted` with `owner` as its owner, and return the stored object. Return None if
+    async def own(self, owner: Resource, desired: C, keepers: tuple[OwnerReference, ...] = ()) -> C | None:
+        """Create or update `desired` with `owner` as its owner, and return the stored object. Return None if
         it has another owner; it is then deleted if that was an earlier object with the name of `owner`.
 
-        Fields that the spec of `wanted` does not set are left to others. `keepers` are additional owners: the
-        object is kept while one of them exists, and the next `owner` adopts it. A cluster-scoped object gets
-        no owner references if `owner` has a namespace.
+        Fields that the spec of `desired` does not set are left to others. `keepers` are additional owners:
+        the object is kept while one of them exists, and the next `owner` adopts it. A cluster-scoped object
+        gets no owner references if `owner` has a namespace.
         """
-        owners = () if owner.namespaced and not wanted.namespaced else (owner.owner_reference(), *keepers)
-        found = self.objects.get(type(wanted), wanted.name, wanted.namespace)
-        if found is None:
-            return await self._create(wanted.with_metadata(owner_references=owners))
-        is_owned = found.is_owned_by(owner)
-        is_kept = not {keeper.uid for keeper in keepers}.isdisjoint(old.uid for old in found.owners)
-        if found.owners and not is_owned and not is_kept:
-            await self.collect(owner, found)
+        can_have_owner = desired.namespaced or not owner.namespaced
+        owners = (owner.owner_reference(), *keepers) if can_have_owner else ()
+        existing = self.objects.get(type(desired), desired.name, desired.namespace)
+        if existing is None:
+            return await self._create(desired.with_metadata(owner_references=owners))
+
+        # Never take over the object of another owner, unless a keeper has kept it for us.
+        existing_owner_uids = {reference.uid for reference in existing.owners}
+        is_owned = existing.is_owned_by(owner)
+        is_kept = any(keeper.uid in existing_owner_uids for keeper in keepers)
+        if existing.owners and not is_owned and not is_kept:
+            await self.collect(owner, existing)
             return None
-        spec = wanted.spec  # type: ignore[attr-defined]
-        old = found.spec  # type: ignore[attr-defined]
-        is_owned = is_owned and {each.uid for each in owners} <= {each.uid for each in found.owners}
-        if is_owned and all(getattr(old, name) == getattr(spec, name) for name in spec.model_fields_set):
-            return found
-        changed = found.with_metadata(owner_references=owners).model_copy(update={"spec": spec})
+
+        # Write only if an owner is missing, or a field differs that `desired` sets.
+        spec = desired.spec  # type: ignore[attr-defined]
+        old_spec = existing.spec  # type: ignore[attr-defined]
+        has_all_owners = is_owned and all(reference.uid in existing_owner_uids for reference in owners)
+        if has_all_owners and all(
+            getattr(old_spec, name) == getattr(spec, name) for name in spec.model_fields_set
+        ):
+            return existing
+        changed = existing.with_metadata(owner_references=owners).model_copy(update={"spec": spec})
         applied = await self.store.apply(changed, self.manager)
         self.learn(applied)
         return applied
 
-    async def _create(self, wanted: C) -> C:
+    async def _create(self, resource: C) -> C:
+        """Create an object, and return it as stored. If it exists, raise Conflict, so that the reconcile is
+        repeated.
+        """
         try:
-            created = await self.store.create(wanted, self.manager)
+            created = await self.store.create(resource, self.manager)
         except AlreadyExists as error:  # the informer cache is stale
             raise Conflict(str(error)) from None
         self.learn(created)
         return created
 
-    async def disown(self, found: Resource) -> None:
-        """Delete an object that a controller created."""
+    async def disown(self, resource: Resource) -> None:
+        """Delete an object that a controller has created. It is no error if the object is gone already."""
         try:
-            await self.store.delete(type(found), found.name, found.namespace, uid=found.metadata.uid)
+            await self.store.delete(
+                type(resource), resource.name, resource.namespace, uid=resource.metadata.uid
+            )
         except NotFound:
             pass
 
-    async def collect(self, owner: Resource, found: Resource) -> None:
-        """Delete `found` if it belonged to an earlier object with the name of `owner`.
+    async def collect(self, owner: Resource, dependent: Resource) -> None:
+        """Delete `dependent` if it belonged to an earlier object with the name of `owner`.
 
         Kubernetes' garbage collection misses an object that was deleted and recreated while it was
-        disconnected from the API server, and would never delete `found`.
+        disconnected from the API server, and would never delete `dependent`.
         """
-        is_older = str(found.metadata.creation_timestamp) < str(owner.metadata.creation_timestamp)
-        names = {(reference.kind, reference.name) for reference in found.owners}
-        if not found.is_deleted and (owner.kind, owner.name) in names and is_older:
-            await self.disown(found)
+        is_older = str(dependent.metadata.creation_timestamp) < str(owner.metadata.creation_timestamp)
+        owner_names = {(reference.kind, reference.name) for reference in dependent.owners}
+        if not dependent.is_deleted and (owner.kind, owner.name) in owner_names and is_older:
+            await self.disown(dependent)
 
     async def claim(
         self, owner: Resource, pool: str, attribute: str, requested: AllocationValue | None = None
@@ -358,8 +390,8 @@ class Controller(Generic[R]):
         name of `owner`. Afterwards, call `release` with all claims that `owner` still needs, because an
         earlier pool is deleted only when it has no claims.
         """
-        found = self.objects.get(AllocationPool, pool)
-        if found is not None and found.is_deleted:
+        existing_pool = self.objects.get(AllocationPool, pool)
+        if existing_pool is not None and existing_pool.is_deleted:
             return None
         reference = ResourceReference(
             api_version=owner.api_version,
@@ -382,10 +414,10 @@ class Controller(Generic[R]):
         """Delete the AllocationClaims that `owner` owns, except those in `kept`. This frees their addresses
         and ids.
         """
-        names = {claim.name for claim in kept if claim is not None}
-        for found in self.objects.owned(owner.metadata.uid):
-            if isinstance(found, AllocationClaim) and found.name not in names:
-                await self.disown(found)
+        kept_names = {claim.name for claim in kept if claim is not None}
+        for dependent in self.objects.owned(owner.metadata.uid):
+            if isinstance(dependent, AllocationClaim) and dependent.name not in kept_names:
+                await self.disown(dependent)
 
 
 def _is_unreadable_after_rollback(owner: Resource) -> bool:
@@ -427,16 +459,20 @@ def pending(claim: AllocationClaim | None) -> str:
     """Return a message that says why a claim has no value yet: that of its Ready condition, or a general one
     if the claim or that condition does not exist.
     """
-    state = claim.status.condition("Ready") if claim else None
-    return state.message if state else "waits for its AllocationClaim"
+    readiness = claim.status.condition("Ready") if claim else None
+    return readiness.message if readiness else "waits for its AllocationClaim"
 
 
 def moved(*claims: AllocationClaim | None) -> list[Condition]:
     """Return a list with the False condition AddressKept if one of these claims got another address than its
     object had before, and otherwise [].
     """
-    found = filter(None, (claim.status.condition(ADDRESS_KEPT) for claim in claims if claim))
-    text = "; ".join(each.message for each in found)
+    messages = []
+    for claim in claims:
+        address_kept = claim.status.condition(ADDRESS_KEPT) if claim else None
+        if address_kept:
+            messages.append(address_kept.message)
+    text = "; ".join(messages)
     return [condition(ADDRESS_KEPT, False, "AddressChanged", text)] if text else []
 
 
@@ -448,16 +484,17 @@ def absent(key: Key) -> Condition:
 
 
 def condition(type_: str, status: bool | Literal["Unknown"], reason: str, message: str = "") -> Condition:
-    text: Any = status if isinstance(status, str) else str(status)
-    return Condition(type=type_, status=text, reason=reason, message=shortened(message))
+    """Return a condition for an object's status. A message that is too long for the schema is shortened."""
+    status_text: Any = status if isinstance(status, str) else str(status)
+    return Condition(type=type_, status=status_text, reason=reason, message=shortened(message))
 
 
 def shortened(message: str) -> str:
     """Return a message unchanged, or with its middle replaced by "…" if it has more than 1,024 characters.
     The end is kept because it says what to do.
     """
-    half = _MESSAGE // 2 - 1
-    return message if len(message) <= _MESSAGE else f"{message[:half]}… {message[-half:]}"
+    half = _MAX_MESSAGE_LENGTH // 2 - 1
+    return message if len(message) <= _MAX_MESSAGE_LENGTH else f"{message[:half]}… {message[-half:]}"
 
 
 def ready(status: bool, reason: str, message: str = "") -> Condition:

@@ -27,7 +27,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.store.interface import AlreadyExists, Refused, Store
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
-_FIRST: Final[tuple[type[Resource], ...]] = (
+_FIRST_KINDS: Final[tuple[type[Resource], ...]] = (
     res.AllocationPool,
     res.AllocationClaim,
     res.Vpc,
@@ -38,11 +38,15 @@ _FIRST: Final[tuple[type[Resource], ...]] = (
     res.TransitGateway,
     res.TransitGatewayAttachment,
 )
-_LAST: Final[tuple[type[Resource], ...]] = (res.Node, res.ServiceNATAttachment)
+_LAST_KINDS: Final[tuple[type[Resource], ...]] = (res.Node, res.ServiceNATAttachment)
 
 CONTROLLERS: Final[tuple[type[Controller[Any]], ...]] = tuple(
     resolve_name(kind.registration.controller)
-    for kind in (*_FIRST, *(kind for kind in res.ALL if kind not in _FIRST + _LAST), *_LAST)
+    for kind in (
+        *_FIRST_KINDS,
+        *(kind for kind in res.ALL if kind not in _FIRST_KINDS + _LAST_KINDS),
+        *_LAST_KINDS,
+    )
     if kind.registration.controller
 )
 """The classes of all controllers. The objects that one change affects are queued in this order. Any order
@@ -53,8 +57,9 @@ _MAX_ID: Final = 2**32 - 1
 _MAX_VNI: Final = 2**24 - 1
 
 
-def resources(installation: Installation) -> tuple[Resource, ...]:
-    cidr = _as_subnet(installation.pod_cidr)
+def initial_objects(installation: Installation) -> tuple[Resource, ...]:
+    """Return the objects that every installation needs: the pools of ids, and Vpc and Subnet `default`."""
+    cidr = _default_subnet_cidr(installation.pod_cidr)
     return (
         _id_pool(generated_names.VPC_IDS, _MAX_ID),
         _id_pool(generated_names.VNIS, _MAX_VNI),
@@ -69,7 +74,7 @@ async def bootstrap(store: Store, installation: Installation) -> None:
     """Create the id pools, Vpc `default` and Subnet `default` where they are missing. Existing ones are not
     updated, because users may have changed them.
     """
-    for resource in resources(installation):
+    for resource in initial_objects(installation):
         with suppress(AlreadyExists):
             await store.create(resource)
 
@@ -82,12 +87,12 @@ async def check_settings(installation: Installation) -> None:
         raise Refused(f"start with --pod-cidr {installation.pod_cidr}: {error}") from error
 
 
-def _as_subnet(cidr: IPv4Network) -> IPv4Network:
+def _default_subnet_cidr(pod_cidr: IPv4Network) -> IPv4Network:
     """Return the CIDR of Subnet `default` for a Pod CIDR: its prefix length is clamped to the /16 to /28 that
     a Subnet allows. The Subnet's `status.podCIDRs` has the original CIDR.
     """
-    prefix = min(max(cidr.prefixlen, SUBNET_PREFIX[0]), SUBNET_PREFIX[-1])
-    return IPv4Network((cidr.network_address, prefix), strict=False)
+    prefix_length = min(max(pod_cidr.prefixlen, SUBNET_PREFIX[0]), SUBNET_PREFIX[-1])
+    return IPv4Network((pod_cidr.network_address, prefix_length), strict=False)
 
 
 def _id_pool(name: str, last: int) -> AllocationPool:

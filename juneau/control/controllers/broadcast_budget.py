@@ -53,7 +53,7 @@ class BroadcastBudget:
 
         loop = asyncio.get_running_loop()
         if self._timer is None and self._next_turn_at <= loop.time():
-            self._charge()
+            self._postpone_next_turn()
             self._granted.add(key)
             return True
 
@@ -71,7 +71,8 @@ class BroadcastBudget:
         if timer:
             timer.cancel()
 
-    def _charge(self) -> None:
+    def _postpone_next_turn(self) -> None:
+        """Account for a turn that was just taken. Unused time of up to `BURST_S` counts as credit."""
         now = asyncio.get_running_loop().time()
         interval_s = min(INTERVAL_S_PER_NODE * self._count_nodes(), MAX_INTERVAL_S)
         self._next_turn_at = max(self._next_turn_at, now - BURST_S) + interval_s
@@ -81,13 +82,15 @@ class BroadcastBudget:
             self._timer = asyncio.get_running_loop().call_at(self._next_turn_at, self._grant_first)
 
     def _grant_first(self) -> None:
+        """Give the turn to the key that has waited longest, and schedule the next turn."""
         self._timer = None
         if self._waiting:
-            self._charge()
+            self._postpone_next_turn()
             self._grant(next(iter(self._waiting)))
             self._schedule_turn()
 
     def _grant(self, key: Key) -> None:
+        """End the wait of `key`, and tell the owner that it may write now."""
         self.release(key)
         self._granted.add(key)
         self._on_turn(key)

@@ -27,19 +27,19 @@ class DNSZoneController(Controller[DNSZone]):
         match changed:
             case Vpc():
                 yield from self.objects.referring(DNSZone, changed)
-            case DNSZone():
+            case DNSZone():  # of the zones with one domain, only the oldest is ready
                 yield from self.objects.named(DNSZone, changed.spec.vpc, changed.spec.domain)
 
     async def reconcile(self, zone: DNSZone) -> None:
-        await self.report(zone, self._state(zone))
+        await self.report(zone, self._ready_condition(zone))
 
-    def _state(self, zone: DNSZone) -> Condition:
+    def _ready_condition(self, zone: DNSZone) -> Condition:
         missing = self.missing(Key("Vpc", zone.spec.vpc))
         if missing:
             return missing
-        older = dns_name_conflicts.older_zone(self.objects, zone)
-        if older:
-            text = f"{older} has the domain {zone.spec.domain} too and is older: delete one of the two"
+        older_zone = dns_name_conflicts.older_zone(self.objects, zone)
+        if older_zone:
+            text = f"{older_zone} has the domain {zone.spec.domain} too and is older: delete one of the two"
             return ready(False, "DuplicateZone", text)
         return ready(True, "Ready")
 
@@ -49,17 +49,21 @@ class DNSRecordController(Controller[DNSRecord]):
     last = True
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
-        if isinstance(old, Pod) and isinstance(new, Pod) and _is_listed(old) == _is_listed(new):
+        """Return True for a change of a Pod that cannot alter the addresses of any record."""
+        if isinstance(old, Pod) and isinstance(new, Pod):
+            if _is_listed(old) != _is_listed(new):
+                return False
+            # The labels decide which records select the Pod, but that matters only while it is listed.
             return not _is_listed(new) or old.metadata.labels == new.metadata.labels
-        changed = new or old
-        is_update = old is not None and new is not None
-        return isinstance(changed, Pod) and not is_update and not _is_listed(changed)
+
+        created_or_deleted = new or old
+        return isinstance(created_or_deleted, Pod) and not _is_listed(created_or_deleted)
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         match changed:
             case DNSZone() | VpcEndpoint():
                 yield from self.objects.referring(DNSRecord, changed)
-            case DNSRecord():
+            case DNSRecord():  # of the records with one name, only the oldest is ready
                 yield from self.objects.named(DNSRecord, changed.spec.zone, changed.spec.name)
             case NetworkInterface():
                 yield from self.objects.referring(DNSRecord, changed)
@@ -71,32 +75,33 @@ class DNSRecordController(Controller[DNSRecord]):
 
     async def reconcile(self, record: DNSRecord) -> None:
         try:
-            found = await dns_name_conflicts.resolve_record(self.objects, record, self._vpc(record))
+            vpc_name = self._vpc_of_usable_record(record)
+            addresses = await dns_name_conflicts.resolve_record(self.objects, record, vpc_name)
         except dns_name_conflicts.UnusableRecord as error:
             await self.report(record, ready(False, error.reason, str(error)), addresses=())
         else:
-            await self.report(record, ready(True, "Ready"), addresses=tuple(map(str, found)))
+            await self.report(record, ready(True, "Ready"), addresses=tuple(map(str, addresses)))
 
-    def _vpc(self, record: DNSRecord) -> str:
+    def _vpc_of_usable_record(self, record: DNSRecord) -> str:
         """Return the name of the Vpc of the record's zone. Raise UnusableRecord if the zone is missing or not
         ready, if the full name is invalid, or if an older record has the same name.
         """
-        name = record.spec.zone
-        zone = self.objects.get(DNSZone, name)
+        zone_name = record.spec.zone
+        zone = self.objects.get(DNSZone, zone_name)
         if zone is None:
             raise dns_name_conflicts.UnusableRecord(
-                "ZoneNotFound", f"DNSZone {name} does not exist: create it"
+                "ZoneNotFound", f"DNSZone {zone_name} does not exist: create it"
             )
         if zone.is_deleted or not zone.status.is_true("Ready"):
             raise dns_name_conflicts.UnusableRecord(
-                "ZoneNotReady", f"DNSZone {name} is not ready: see its conditions"
+                "ZoneNotReady", f"DNSZone {zone_name} is not ready: see its conditions"
             )
         # Admission skips this check if the record was created before its zone.
         for refusal in check_full_name(self.objects, record, self.installation):
             raise dns_name_conflicts.UnusableRecord("InvalidName", refusal.message)
-        older = dns_name_conflicts.older_record(self.objects, record)
-        if older:
-            text = f"{older} has the name {record.spec.name} too and is older: delete one of the two"
+        older_record = dns_name_conflicts.older_record(self.objects, record)
+        if older_record:
+            text = f"{older_record} has the name {record.spec.name} too and is older: delete one of the two"
             raise dns_name_conflicts.UnusableRecord("DuplicateRecord", text)
         return zone.spec.vpc
 

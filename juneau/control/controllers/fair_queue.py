@@ -52,40 +52,41 @@ class _TenantQueue:
         """The waiting objects of the kinds that create work for other controllers, such as Pods, each with
         the time at which it was queued.
         """
-        self.last: OrderedDict[Key, float] = OrderedDict()
+        self.low_priority: OrderedDict[Key, float] = OrderedDict()
         """The waiting objects of the low-priority kinds, each with the time at which it was queued."""
         self.running: dict[Key, float] = {}
         """The running objects, each with the value of `time.thread_time` at which its reconcile began."""
 
-    def all(self) -> tuple[Key, ...]:
-        return *self.waiting, *self.starting, *self.last, *self.running
+    def all_keys(self) -> tuple[Key, ...]:
+        return *self.waiting, *self.starting, *self.low_priority, *self.running
 
-    def due(self, last_kinds: Collection[str]) -> OrderedDict[Key, float]:
+    def next_fifo(self, low_priority_kinds: Collection[str]) -> OrderedDict[Key, float]:
         """Return the FIFO of this tenant's waiting objects to dequeue from next. It is empty if none is due.
 
-        That of the low-priority kinds `last_kinds` is chosen only if its first object has waited for more
-        than 1 s, or if no object of another kind waits or runs.
+        That of the low-priority kinds `low_priority_kinds` is chosen only if its first object has waited for
+        more than 1 s, or if no object of another kind waits or runs.
         """
-        others = self.waiting or self.starting
-        if not self.last:
-            return others
-        is_overdue = next(iter(self.last.values())) < time.monotonic() - _LONGEST_WAIT_S
-        is_alone = not others and all(key.kind in last_kinds for key in self.running)
-        return self.last if is_overdue or is_alone else others
+        normal_fifo = self.waiting or self.starting
+        if not self.low_priority:
+            return normal_fifo
+        oldest_queued_at = next(iter(self.low_priority.values()))
+        is_overdue = oldest_queued_at < time.monotonic() - _LONGEST_WAIT_S
+        is_alone = not normal_fifo and all(key.kind in low_priority_kinds for key in self.running)
+        return self.low_priority if is_overdue or is_alone else normal_fifo
 
 
 class WorkQueue:
     def __init__(
         self,
-        last: Collection[str] = (),
+        low_priority: Collection[str] = (),
         tenant_of: Callable[[Key], Hashable] = lambda key: None,
         *,
         per_tenant: int | None = None,
         in_order: int = 0,
         starting: Collection[str] = (),
     ) -> None:
-        """`last` has the low-priority kinds. At most `per_tenant` objects of a tenant's own queue run at
-        once.
+        """`low_priority` has the low-priority kinds. At most `per_tenant` objects of a tenant's own queue run
+        at once.
 
         Up to `in_order` objects of each tenant may be in the shared FIFO, except those of low priority.
         Further ones go to the tenant's own queue, and so do all new ones while any of those waits there. The
@@ -95,13 +96,13 @@ class WorkQueue:
         priority waits. So the first Pods of a burst get their addresses before work on the last ones begins.
         """
         self._starting_kinds = starting
-        self._in_order = in_order
+        self._max_shared_per_tenant = in_order
         self._shared: dict[Key, Hashable] = {}
         """The tenant of each object that waits or runs in the shared FIFO."""
         self._shared_counts: Counter[Hashable] = Counter()
-        self._kinds = last
+        self._low_priority_kinds = low_priority
         self._tenant_of = tenant_of
-        self._per_tenant = per_tenant
+        self._max_running_per_tenant = per_tenant
         self._queues: OrderedDict[Hashable, _TenantQueue] = OrderedDict()
         """The queues of the tenants that have work. The one that was served last is at the end."""
         self._tenants: dict[Key, Hashable] = {}
@@ -111,10 +112,10 @@ class WorkQueue:
         self._running_count = 0
         self._cooldowns: dict[Key, float] = {}
         """The value of `time.monotonic` before which each object of a low-priority kind is not run again."""
-        self._again: set[Key] = set()
+        self._added_while_running: set[Key] = set()
         """The objects that were added while they were running."""
         self._failures: dict[Key, int] = {}
-        self._delayed: dict[Key, asyncio.TimerHandle] = {}
+        self._timers: dict[Key, asyncio.TimerHandle] = {}
         self._barriers: dict[asyncio.Event, Counter[Key]] = {}
         """For each caller that waits in `WorkQueue.drained` until the queue's present objects are processed:
         the event that ends its wait, and how many more times each object must be processed before that.
@@ -125,23 +126,24 @@ class WorkQueue:
         """
 
     def add(self, key: Key) -> None:
+        """Queue an object, unless it waits already. If it is running or cooling down, it runs afterwards."""
         if key in self._tenants and key in self._queues[self._tenants[key]].running:
             # The running reconcile may have read the object before this change.
-            self._again.add(key)
+            self._added_while_running.add(key)
             return
 
-        cooldown = self._cooldowns.get(key, 0) - time.monotonic()
-        if cooldown > 0:
-            if key not in self._delayed:
-                self._delay(key, cooldown)
+        cooldown_s = self._cooldowns.get(key, 0) - time.monotonic()
+        if cooldown_s > 0:
+            if key not in self._timers:
+                self._add_later(key, cooldown_s)
             return
         if key in self._shared:
             return  # it keeps its place in the shared FIFO
 
         tenant = self._tenant_of(key)
         if self._tenants.get(key, tenant) != tenant:
-            self._leave(key)  # it waits in the queue of a tenant to which it no longer belongs
-        if self._may_share(key, tenant):
+            self._remove(key)  # it waits in the queue of a tenant to which it no longer belongs
+        if self._may_use_shared_fifo(key, tenant):
             self._shared[key] = tenant
             self._shared_counts[tenant] += 1
             tenant = _SHARED
@@ -151,8 +153,8 @@ class WorkQueue:
             queue = _TenantQueue()
             self._queues[tenant] = queue
 
-        if key.kind in self._kinds:
-            fifo = queue.last
+        if key.kind in self._low_priority_kinds:
+            fifo = queue.low_priority
         elif key.kind in self._starting_kinds and tenant is not _SHARED:
             fifo = queue.starting
         else:
@@ -165,20 +167,21 @@ class WorkQueue:
         afterwards.
         """
         try:
-            while (key := self._next()) is None:
-                woken = asyncio.get_running_loop().create_future()
-                self._idle_workers.append(woken)
-                await woken
+            while (key := self._start_next()) is None:
+                waiter = asyncio.get_running_loop().create_future()
+                self._idle_workers.append(waiter)
+                await waiter
         finally:
             if len(self._tenants) > self._running_count:  # more objects may be due
                 self._wake_worker()
         return key
 
     def _wake_worker(self) -> None:
+        """Wake one idle worker, if there is one. Workers that were cancelled meanwhile are skipped."""
         while self._idle_workers:
-            woken = self._idle_workers.popleft()
-            if not woken.cancelled():
-                woken.set_result(None)
+            waiter = self._idle_workers.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)
                 return
 
     async def drained(self, tenants: Collection[Hashable] | None = None) -> None:
@@ -188,109 +191,130 @@ class WorkQueue:
         It also waits for other tenants' objects in the shared FIFO, but not for objects that wait for a retry
         or a cooldown.
         """
-        queues = filter(None, map(self._queues.get, self._queues if tenants is None else (*tenants, _SHARED)))
-        pending = Counter({key: 2 if key in self._again else 1 for queue in queues for key in queue.all()})
-        if not pending:
+        awaited_tenants = list(self._queues) if tenants is None else [*tenants, _SHARED]
+        queues = [self._queues[tenant] for tenant in awaited_tenants if tenant in self._queues]
+
+        # An object that was added while it runs must finish this run and the next.
+        pending_runs: Counter[Key] = Counter()
+        for queue in queues:
+            for key in queue.all_keys():
+                pending_runs[key] = 2 if key in self._added_while_running else 1
+        if not pending_runs:
             return
+
         finished = asyncio.Event()
-        self._barriers[finished] = pending
+        self._barriers[finished] = pending_runs
         try:
             await finished.wait()
         finally:
             del self._barriers[finished]
 
     def done(self, key: Key) -> None:
+        """End the successful run of an object, and cancel any retry of an earlier failure."""
         self._failures.pop(key, None)
-        timer = self._delayed.pop(key, None)
+        timer = self._timers.pop(key, None)
         if timer:
             timer.cancel()
-        if key.kind in self._kinds:
-            used = time.thread_time() - self._queues[self._tenants[key]].running[key]
-            self._cooldowns[key] = time.monotonic() + min(_COOLDOWN_FACTOR * used, _MAX_COOLDOWN_S)
-        self._finish(key)
+        if key.kind in self._low_priority_kinds:
+            # The longer the run took, the longer the object waits, so that it cannot take up all the CPU
+            # time.
+            began_at = self._queues[self._tenants[key]].running[key]
+            cpu_s = time.thread_time() - began_at
+            self._cooldowns[key] = time.monotonic() + min(_COOLDOWN_FACTOR * cpu_s, _MAX_COOLDOWN_S)
+        self._end_run(key)
 
-    def failed(self, key: Key, least: float = 0.0) -> None:
+    def failed(self, key: Key, min_delay_s: float = 0.0) -> None:
         """End the run of an object, and queue it again after an exponential backoff of up to 30 s, or after
-        `least` seconds if that is longer. A call of `add` can queue it sooner.
+        `min_delay_s` seconds if that is longer. A call of `add` can queue it sooner.
         """
-        count = self._failures.get(key, 0) + 1
-        self._failures[key] = count
-        self._delay(key, max(least, _RETRIES.nth(count)))
-        if count >= _MAX_QUICK_RETRIES:  # our own status update may have requeued it: keep the backoff
-            self._again.discard(key)
-        self._finish(key)
+        failure_count = self._failures.get(key, 0) + 1
+        self._failures[key] = failure_count
+        self._add_later(key, max(min_delay_s, _RETRIES.nth(failure_count)))
+        if (
+            failure_count >= _MAX_QUICK_RETRIES
+        ):  # our own status update may have requeued it: keep the backoff
+            self._added_while_running.discard(key)
+        self._end_run(key)
 
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits or runs. Objects that keep failing may still be retried later."""
-        soon = (key for key in self._delayed if self._failures.get(key, 0) < _MAX_QUICK_RETRIES)
-        return not (self._queues or any(soon))
+        due_soon = (key for key in self._timers if self._failures.get(key, 0) < _MAX_QUICK_RETRIES)
+        return not (self._queues or any(due_soon))
 
     @property
     def depth(self) -> int:
         """The number of objects that wait or run, without those that wait for a retry or a cooldown."""
         return len(self._tenants)
 
-    def _may_share(self, key: Key, tenant: Hashable) -> bool:
+    def _may_use_shared_fifo(self, key: Key, tenant: Hashable) -> bool:
+        """Return whether a tenant's object may go into the FIFO that all tenants share."""
         queue = self._queues.get(tenant)
-        has_backlog = queue is not None and bool(queue.waiting or queue.starting)
-        return (
-            not has_backlog and key.kind not in self._kinds and self._shared_counts[tenant] < self._in_order
-        )
+        if queue is not None and (queue.waiting or queue.starting):
+            return False  # it would overtake the tenant's earlier objects
+        if key.kind in self._low_priority_kinds:
+            return False
+        return self._shared_counts[tenant] < self._max_shared_per_tenant
 
-    def _next(self) -> Key | None:
+    def _start_next(self) -> Key | None:
         """Mark the next due object as running and return it, or return None.
 
         Only tenants with a running object are skipped, so the search is short.
         """
         for tenant, queue in self._queues.items():
-            if tenant is not _SHARED and len(queue.running) == self._per_tenant:
+            if tenant is not _SHARED and len(queue.running) == self._max_running_per_tenant:
                 continue
-            due = queue.due(self._kinds)
-            if due:
-                key, _ = due.popitem(last=False)
+            fifo = queue.next_fifo(self._low_priority_kinds)
+            if fifo:
+                key, _ = fifo.popitem(last=False)
                 queue.running[key] = time.thread_time()
                 self._running_count += 1
-                self._queues.move_to_end(tenant)
+                self._queues.move_to_end(tenant)  # round-robin
                 return key
         return None
 
-    def _leave(self, key: Key) -> None:
+    def _remove(self, key: Key) -> None:
+        """Remove a waiting or running object from its queue, and drop that queue if it is empty then."""
         if key in self._shared:
-            owner = self._shared.pop(key)
-            self._shared_counts[owner] -= 1
-            if not self._shared_counts[owner]:
-                del self._shared_counts[owner]
+            real_tenant = self._shared.pop(key)
+            self._shared_counts[real_tenant] -= 1
+            if not self._shared_counts[real_tenant]:
+                del self._shared_counts[real_tenant]
+
         tenant = self._tenants.pop(key)
         queue = self._queues[tenant]
-        for place in (queue.waiting, queue.starting, queue.last, queue.running):
-            place.pop(key, None)
-        if not (queue.waiting or queue.starting or queue.last or queue.running):
+        for keys in (queue.waiting, queue.starting, queue.low_priority, queue.running):
+            keys.pop(key, None)
+        if not (queue.waiting or queue.starting or queue.low_priority or queue.running):
             del self._queues[tenant]
 
-    def _delay(self, key: Key, seconds: float) -> None:
-        timer = self._delayed.pop(key, None)
+    def _add_later(self, key: Key, seconds: float) -> None:
+        """Queue an object after `seconds`. This replaces an earlier timer for the object."""
+        timer = self._timers.pop(key, None)
         if timer:
             timer.cancel()
-        self._delayed[key] = asyncio.get_running_loop().call_later(seconds, self._retry, key)
+        self._timers[key] = asyncio.get_running_loop().call_later(seconds, self._on_timer, key)
 
-    def _retry(self, key: Key) -> None:
-        self._delayed.pop(key, None)
+    def _on_timer(self, key: Key) -> None:
+        self._timers.pop(key, None)
         self._cooldowns.pop(key, None)
         self.add(key)
 
-    def _finish(self, key: Key) -> None:
-        self._leave(key)
+    def _end_run(self, key: Key) -> None:
+        """Remove an object that has run. Queue it again if it has changed meanwhile."""
+        self._remove(key)
         self._running_count -= 1
-        if len(self._tenants) > self._running_count:
+        if len(self._tenants) > self._running_count:  # its tenant's next object may be due now
             self._wake_worker()
-        if key in self._again:
-            self._again.discard(key)
+        if key in self._added_while_running:
+            self._added_while_running.discard(key)
             self.add(key)
-        for finished, pending in self._barriers.items():
-            if key in pending:
-                pending[key] -= 1
-                if not pending[key] or key not in self._tenants:
-                    del pending[key]
-                if not pending:
+
+        # Count this run for the callers of `drained`. They do not wait for a retry or a cooldown.
+        for finished, pending_runs in self._barriers.items():
+            if key in pending_runs:
+                pending_runs[key] -= 1
+                if not pending_runs[key] or key not in self._tenants:
+                    del pending_runs[key]
+                if not pending_runs:
                     finished.set()

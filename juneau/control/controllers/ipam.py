@@ -72,7 +72,7 @@ VpcEndpoint of Vpc `default` would send its requests to another tenant.
 A pinned address skips this delay only in the namespace that had it last, or for the same object.
 """
 _MAX_DRAWS: Final = 64
-_RECENTLY: Final = f"less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
+_RECENT_USE_HINT: Final = f"less than {REUSE_DELAY_S / 60:.0f} minutes ago: wait, or ask for another"
 _MAX_WOKEN: Final = 32
 """The most waiting claims of a pool that one freed value or served claim queues. Each one that is served
 queues the next.
@@ -157,7 +157,7 @@ class PoolController(Controller[AllocationPool]):
 
         # The annotation has a size limit, so some addresses may not fit.
         subnet = recorded_addresses.subnet_of(self.objects, pool)
-        annotation, unrecorded_count = self._record_for(subnet) if subnet else ("", 0)
+        annotation, unrecorded_count = self._annotation_to_record(subnet) if subnet else ("", 0)
         if unrecorded_count:
             problem = f"{unrecorded_count} addresses of StatefulSet Pods would not survive a restore"
             conditions.append(
@@ -176,7 +176,8 @@ class PoolController(Controller[AllocationPool]):
             await self.record(subnet.key, annotation)
         self._write_budget.release(pool.key)  # ends this pool's turn
 
-    def _owner(self, pool: AllocationPool) -> Subnet | Vpc | None:
+    def _owner_of(self, pool: AllocationPool) -> Subnet | Vpc | None:
+        """Return the Subnet whose addresses the pool has, or the Vpc whose endpoint pool it is, or None."""
         objects = self.objects
         return recorded_addresses.subnet_of(objects, pool) or recorded_addresses.vpc_of(objects, pool)
 
@@ -186,7 +187,7 @@ class PoolController(Controller[AllocationPool]):
         Return None if there is nothing to write: the status is up to date, the owner is gone or has no Ready
         condition yet, or it is a Vpc that no longer has an endpoint pool.
         """
-        owner = self._owner(pool)
+        owner = self._owner_of(pool)
         if owner is None or not pool.is_owned_by(owner) or not owner.status.condition("Ready"):
             return None
         if isinstance(owner, Vpc) and owner.spec.endpoint_pool is None:
@@ -210,7 +211,7 @@ class PoolController(Controller[AllocationPool]):
         restore, or is "". Only the frequent changes are limited: those from the start or end of a Pod or
         VpcEndpoint.
         """
-        owner = self._owner(pool)
+        owner = self._owner_of(pool)
         if owner is None:
             return False
         if updated_owner is not None and updated_owner.status.conditions != owner.status.conditions:
@@ -219,7 +220,7 @@ class PoolController(Controller[AllocationPool]):
         old_annotation = owner.metadata.annotation(ALLOCATED)
         if annotation and annotation != old_annotation:
             if not recorded_addresses.have_same_services(old_annotation, annotation):
-                return False
+                return False  # a service's address changes rarely, so it is recorded at once
             # Only Pods' addresses differ. That is urgent, because a backup taken now would lack them.
             return not self._write_budget.request(pool.key, is_urgent=True)
 
@@ -228,7 +229,7 @@ class PoolController(Controller[AllocationPool]):
         is_urgent = address_usage.differs_much(owner.status.addresses, updated_owner.status.addresses)
         return not self._write_budget.request(pool.key, is_urgent=is_urgent)
 
-    def _record_for(self, subnet: Subnet) -> tuple[str, int]:
+    def _annotation_to_record(self, subnet: Subnet) -> tuple[str, int]:
         """Return what the Subnet's annotation of recorded addresses should be, and how many do not fit."""
         annotation = subnet.metadata.annotation(ALLOCATED)
         record = self._records.get(subnet.name)
@@ -251,6 +252,9 @@ class LeaseController(Controller[AllocationLease]):
     kind = AllocationLease
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
+        """Return True for the usual lease, which needs no work: it is not of a caller range, nor from a
+        backup.
+        """
         return isinstance(new, AllocationLease) and not caller_ranges.is_lease(new) and not _is_restored(new)
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
@@ -264,7 +268,7 @@ class LeaseController(Controller[AllocationLease]):
         if caller_ranges.is_lease(lease):
             is_held = caller_ranges.is_held(self.objects, lease)
             reason = "InUse" if is_held else "VpcDeleted"
-            if not is_held or lease.status.condition(caller_ranges.RELEASED):
+            if not is_held or lease.status.condition(caller_ranges.RELEASED):  # a new lease needs no write
                 await self.report(lease, condition(caller_ranges.RELEASED, not is_held, reason))
         elif _is_restored(lease):
             await self.disown(lease)
@@ -305,14 +309,15 @@ class ClaimController(Controller[AllocationClaim]):
         """
         self._kept_for_pod: dict[Key, Key] = {}
         """The claims whose NetworkInterface is gone, but whose Pod still runs, by the Pod's key."""
-        self._creating: set[str] = set()
+        self._leases_being_created: set[str] = set()
         """The names of the leases that are being written."""
-        self._skipped: dict[str, dict[str, None]] = {}
+        self._skipped_addresses: dict[str, dict[str, None]] = {}
         """For each pool, the free addresses that the search has skipped because an annotation records them
         for an object that may be restored. They are used after all when the search finds no other.
         """
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
+        """Return True if only the status of a pool has changed, which concerns no claim."""
         if isinstance(old, AllocationPool) and isinstance(new, AllocationPool):
             return has_same_request(old, new)
         return False
@@ -327,14 +332,14 @@ class ClaimController(Controller[AllocationClaim]):
         match changed:
             # A claim was deleted or replaced, so the claims that wait behind it may get a value.
             case AllocationClaim() if changed.is_deleted or self.objects.at(changed.key) is not changed:
-                yield from self._after_claim_change(changed)
+                yield from self._on_claim_change(changed)
 
             case AllocationPool():
                 yield from self._waiting.all(changed.name)
                 yield from self._claims_outside_pool(changed)
                 if self.objects.at(changed.key) is None:
                     self._delays.pop(changed.name, None)
-                    self._skipped.pop(changed.name, None)
+                    self._skipped_addresses.pop(changed.name, None)
 
             case AllocationLease():
                 pool = changed.spec.pool_ref.name
@@ -343,7 +348,7 @@ class ClaimController(Controller[AllocationClaim]):
                     is_delayed = self._delay_reuse(changed)
                     if not is_delayed:
                         self._rewind_search(pool, changed.spec.value)
-                    yield from self._next_waiting(pool)
+                    yield from self._next_waiting_claims(pool)
 
             # The claims of a deleted object are abandoned.
             case _ if self._is_gone(changed.key, changed.metadata.uid):
@@ -355,7 +360,7 @@ class ClaimController(Controller[AllocationClaim]):
                         Key("AllocationClaim", name) for name in generated_names.rollback_guards(changed.key)
                     )
 
-    def _after_claim_change(self, old: AllocationClaim) -> Iterator[Key]:
+    def _on_claim_change(self, old: AllocationClaim) -> Iterator[Key]:
         """If the claim `old` was deleted or its spec has changed, take it off the waiting lists, and yield
         the claims that may get a value in its place.
         """
@@ -371,26 +376,26 @@ class ClaimController(Controller[AllocationClaim]):
     def _stop_waiting(self, claim: AllocationClaim) -> list[Key]:
         """Remove a claim from those that wait for a value. Return the claims that are next in its pools."""
         self._waiting.remove(claim.key)
-        return [key for pool in claim.spec.pool_refs for key in self._next_waiting(pool.name)]
+        return [key for pool in claim.spec.pool_refs for key in self._next_waiting_claims(pool.name)]
 
-    def _next_waiting(self, name: str) -> list[Key]:
-        """Return the first claims that wait for any value of the pool `name`: one for each free value, but at
+    def _next_waiting_claims(self, pool_name: str) -> list[Key]:
+        """Return the first claims that wait for any value of this pool: one for each free value, but at
         least one and at most `_MAX_WOKEN`. Return [] if none waits or the pool is missing.
         """
-        waiting = self._waiting.first(name, ANY, _MAX_WOKEN)
-        pool = self.objects.get(AllocationPool, name)
+        waiting = self._waiting.first(pool_name, ANY, _MAX_WOKEN)
+        pool = self.objects.get(AllocationPool, pool_name)
         if not waiting or pool is None:
             return []
-        free = PoolValues(pool.spec).capacity - self.objects.count_referring(AllocationLease, pool)
-        return waiting[: max(free, 1)]  # some leases may have values that are no longer in the pool
+        free_count = PoolValues(pool.spec).capacity - self.objects.count_referring(AllocationLease, pool)
+        return waiting[: max(free_count, 1)]  # some leases may have values that are no longer in the pool
 
     def _claims_outside_pool(self, pool: AllocationPool) -> Iterator[Key]:
         """Yield the claims whose value is no longer in the pool's ranges, and restart the search for free
         values. Do nothing if the pool's uid and generation are the same as at the last check or search.
         """
         seen_version, _ = self._search_start.get(pool.name, ("", 0))
-        if seen_version != _version(pool):
-            self._search_start[pool.name] = _version(pool), 0
+        if seen_version != _pool_version(pool):
+            self._search_start[pool.name] = _pool_version(pool), 0
             values = PoolValues(pool.spec)
             for lease in self.objects.referring(AllocationLease, pool):
                 if lease.spec.value not in values:
@@ -409,36 +414,36 @@ class ClaimController(Controller[AllocationClaim]):
             self._kept_for_pod[pod.key] = claim.key
 
         # Delete the leases that are left from an earlier claim of the same name.
-        referring = list(self.objects.referring(AllocationLease, claim))
-        leases = [lease for lease in referring if lease.is_owned_by(claim)]
-        for lease in referring:
+        leases_for_name = list(self.objects.referring(AllocationLease, claim))
+        leases = [lease for lease in leases_for_name if lease.is_owned_by(claim)]
+        for lease in leases_for_name:
             if not lease.is_owned_by(claim):
                 await self.collect(claim, lease)
 
         # Keep the lease that the status shows, or else one that was created just before a crash.
         earlier_value = self._earlier_value(claim)
-        valid = [lease for lease in leases if self._is_valid(lease, claim)]
-        kept = next((lease for lease in valid if lease.spec.value == claim.status.value), None)
-        if kept is None and valid:
-            kept = valid[0]
+        valid_leases = [lease for lease in leases if self._may_keep(lease, claim)]
+        kept_lease = next((lease for lease in valid_leases if lease.spec.value == claim.status.value), None)
+        if kept_lease is None and valid_leases:
+            kept_lease = valid_leases[0]
         for lease in leases:
-            if lease is not kept:
+            if lease is not kept_lease:
                 await self.disown(lease)
 
-        if kept is None:
-            kept = await self._allocate(claim)
+        if kept_lease is None:
+            kept_lease = await self._allocate(claim)
         else:
             self._leave_waiting_list(claim)
 
         # `earlier_value` came from the status. If that changes now, decide again with the new status.
-        if claim.status.value and (kept is None or kept.spec.value != claim.status.value):
-            self.enqueue(claim.key)  # `earlier` is another value after this reconcile
-        if kept is not None:
+        if claim.status.value and (kept_lease is None or kept_lease.spec.value != claim.status.value):
+            self.enqueue(claim.key)
+        if kept_lease is not None:
             conditions = (
                 ready(True, "Allocated"),
-                *_address_change_conditions(claim, earlier_value.ip, kept.spec.value.ip),
+                *_address_change_conditions(claim, earlier_value.ip, kept_lease.spec.value.ip),
             )
-            await self.report(claim, *conditions, phase="Allocated", value=kept.spec.value)
+            await self.report(claim, *conditions, phase="Allocated", value=kept_lease.spec.value)
 
     def _leave_waiting_list(self, claim: AllocationClaim) -> None:
         """Note that a claim gets a value, and queue the claims that have waited behind it."""
@@ -480,15 +485,18 @@ class ClaimController(Controller[AllocationClaim]):
         return is_owned or not self.objects.owned(claim.metadata.uid)
 
     def _is_gone(self, key: Key, uid: str) -> bool:
+        """Return whether the object with this key and uid no longer exists, even if a new one has its
+        name.
+        """
         current = self.objects.at(key)
         return current is None or current.metadata.uid != uid
 
-    def _is_valid(self, lease: AllocationLease, claim: AllocationClaim) -> bool:
+    def _may_keep(self, lease: AllocationLease, claim: AllocationClaim) -> bool:
         """Return whether the claim may keep the lease. It may not if it requests another value, or if the
         lease's pool exists and no longer contains the value.
         """
-        wanted = _requested(claim)
-        if wanted and wanted != lease.spec.value:
+        requested = _requested_value(claim)
+        if requested and requested != lease.spec.value:
             return False
         pool = self.objects.get(AllocationPool, lease.spec.pool_ref.name)
         return pool is None or lease.spec.value in PoolValues(pool.spec)
@@ -501,90 +509,97 @@ class ClaimController(Controller[AllocationClaim]):
         return None. Raise TryAgain instead if the claim asks for a recently freed address that may not be
         reused yet.
         """
-        wanted = _requested(claim)
+        requested = _requested_value(claim)
         namespace = claim.spec.resource_ref.namespace
         reasons = []
         awaited_by_pool = {}
         is_delayed = False
         earlier = self._earlier_value(claim)  # what the claim's object had before, and should get again
 
-        for name in (reference.name for reference in claim.spec.pool_refs):
-            pool = self.objects.get(AllocationPool, name)
-            awaited_by_pool[name] = str(wanted) if wanted else ANY
+        for pool_name in (reference.name for reference in claim.spec.pool_refs):
+            pool = self.objects.get(AllocationPool, pool_name)
+            awaited_by_pool[pool_name] = str(requested) if requested else ANY
             if pool is None:
-                reasons.append(f"AllocationPool {name} does not exist yet")
-            elif self._reuse_delay(pool).is_foreign(wanted.ip, claim):
+                reasons.append(f"AllocationPool {pool_name} does not exist yet")
+            elif self._reuse_delay(pool).is_delayed_for(requested.ip, claim):
                 # The address was freed only recently, and a node may still take it for its former user's.
-                whose = "outside this namespace" if namespace else "by another object"
-                reasons.append(f"{wanted} was in use {whose} {_RECENTLY}")
-                self._held_for_claims.setdefault((name, wanted.ip), set()).add(claim.key)
+                former_user = "outside this namespace" if namespace else "by another object"
+                reasons.append(f"{requested} was in use {former_user} {_RECENT_USE_HINT}")
+                self._held_for_claims.setdefault((pool_name, requested.ip), set()).add(claim.key)
                 is_delayed = True
-            elif earlier and not wanted and self._is_about_to_be_free(pool, earlier):
+            elif earlier and not requested and self._is_about_to_be_free(pool, earlier):
                 reasons.append(f"waits until an earlier AllocationLease of {earlier} is deleted")
-                awaited_by_pool[name] = str(earlier)
+                awaited_by_pool[pool_name] = str(earlier)
             else:
-                value = self._if_free(pool, wanted) if wanted else self._choose(pool, claim, earlier)
+                if requested:
+                    value = requested if self._is_free(pool, requested) else None
+                else:
+                    value = self._choose_value(pool, claim, earlier)
                 if value:
                     self._leave_waiting_list(claim)
                     return await self._create_lease(claim, pool, value)
-                reasons.append(
-                    self._why_taken(pool, wanted, namespace) if wanted else _exhausted_message(pool)
-                )
+                if requested:
+                    reasons.append(self._taken_message(pool, requested, namespace))
+                else:
+                    reasons.append(_exhausted_message(pool))
 
         # No pool has a value now, so the claim waits in all of them.
         self._waiting.put(claim.key, awaited_by_pool)
-        for name, value_text in awaited_by_pool.items():
+        for pool_name, value_text in awaited_by_pool.items():
             # A claim that waits for one specific value gives up its turn for any value to the next claims.
             if value_text != ANY:
-                for key in self._next_waiting(name):
+                for key in self._next_waiting_claims(pool_name):
                     self.enqueue(key)
 
-        state = ready(False, "AllocationFailed" if wanted else "Pending", "; ".join(reasons))
-        await self.report(claim, state, phase="Pending", value=AllocationValue())
+        readiness = ready(False, "AllocationFailed" if requested else "Pending", "; ".join(reasons))
+        await self.report(claim, readiness, phase="Pending", value=AllocationValue())
         if is_delayed:
-            raise TryAgain(state.message)
+            raise TryAgain(readiness.message)
         return None
 
-    def _if_free(self, pool: AllocationPool, value: AllocationValue) -> AllocationValue | None:
-        return (
-            value if PoolValues(pool.spec).can_allocate(value) and not self._lease_of(pool, value) else None
-        )
+    def _is_free(self, pool: AllocationPool, value: AllocationValue) -> bool:
+        """Return whether the pool may allocate `value`, and no lease has it."""
+        return PoolValues(pool.spec).can_allocate(value) and self._lease_of(pool, value) is None
 
     def _is_about_to_be_free(self, pool: AllocationPool, value: AllocationValue) -> bool:
         """Return whether `value` is held by a lease that will soon be deleted, because the lease is from a
         backup, or its claim or that claim's object is gone.
         """
         lease = self._lease_of(pool, value)
-        if lease is None or not lease.owners:
-            return lease is not None and _is_restored(lease)
+        if lease is None:
+            return False
+        if not lease.owners:
+            return _is_restored(lease)
+
         claim = self.objects.get(AllocationClaim, lease.spec.claim_ref.name)
         if claim is None or not lease.is_owned_by(claim):
             return True
         return self._is_abandoned(claim) and holders.find_running_pod(self.objects, claim) is None
 
-    def _choose(
+    def _choose_value(
         self, pool: AllocationPool, claim: AllocationClaim, earlier: AllocationValue
     ) -> AllocationValue | None:
         """Return a value for a claim that accepts any: its `earlier` one if possible, or else a free one."""
         is_held_for_others = (pool.name, earlier.ip) in self._held_for_claims
-        is_delayed = self._reuse_delay(pool).is_foreign(earlier.ip, claim)
-        if earlier and not is_held_for_others and not is_delayed and self._if_free(pool, earlier):
+        is_delayed = self._reuse_delay(pool).is_delayed_for(earlier.ip, claim)
+        if earlier and not is_held_for_others and not is_delayed and self._is_free(pool, earlier):
             return earlier
 
         # A node that has missed a Subnet's deletion still sends with its VNI, so the next Subnet must not
         # get it (decision 0108). A lab has only one node, and keeps its ids the same from run to run.
         if pool.name == generated_names.VNIS and not self.installation.is_lab:
-            return self._random_free(pool)
-        return self._first_free(pool, claim.spec.resource_ref.namespace)
+            return self._find_random_free(pool)
+        return self._find_first_free(pool, claim.spec.resource_ref.namespace)
 
-    def _random_free(self, pool: AllocationPool) -> AllocationValue | None:
+    def _find_random_free(self, pool: AllocationPool) -> AllocationValue | None:
         """Return any free value of the pool, each with the same chance, or None if there is none."""
 
         def is_free(value: AllocationValue | None) -> bool:
             if value is None or self._lease_of(pool, value):
                 return False
-            return generated_names.lease(pool.name, value) not in self._creating
+            return generated_names.lease(pool.name, value) not in self._leases_being_created
 
+        # Most pools are almost empty, so a few draws find a free value without a scan.
         values = PoolValues(pool.spec)
         for _ in range(min(_MAX_DRAWS, len(values))):
             value = values.at(secrets.randbelow(len(values)))
@@ -592,19 +607,19 @@ class ClaimController(Controller[AllocationClaim]):
                 return value
 
         # The pool is nearly full, so it has hardly more values than there are leases.
-        free = list(filter(is_free, map(values.at, range(len(values)))))
-        return secrets.choice(free) if free else None
+        free_values = list(filter(is_free, map(values.at, range(len(values)))))
+        return secrets.choice(free_values) if free_values else None
 
-    def _first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
+    def _find_first_free(self, pool: AllocationPool, namespace: str) -> AllocationValue | None:
         """Return a free address or id of the pool for an object in `namespace`, or None if there is none.
 
         Two kinds of free addresses are the last resort: those freed so recently that their reuse is delayed,
         and those that an annotation records for an object that may be restored from a backup.
         """
         values = PoolValues(pool.spec)
-        version = _version(pool)
+        version = _pool_version(pool)
         delayed = self._reuse_delay(pool)
-        skipped = self._skipped.setdefault(pool.name, {})
+        skipped = self._skipped_addresses.setdefault(pool.name, {})
         is_recorded = partial(recorded_addresses.is_reserved, self.objects, pool)
 
         # Go on where the last search has ended, so that an allocation does not scan all used values.
@@ -628,12 +643,12 @@ class ClaimController(Controller[AllocationClaim]):
         # recorded address, and last one that another namespace has just freed.
         freed = chain(delayed.freed_by(namespace), delayed.freed_by(None))
         delayed_but_harmless = filterfalse(is_recorded, freed)
-        recorded = (ip for ip in skipped if ip not in delayed)
-        for ip in chain(delayed_but_harmless, recorded, delayed.fallbacks(namespace)):
+        recorded_addresses_left = (ip for ip in skipped if ip not in delayed)
+        for ip in chain(delayed_but_harmless, recorded_addresses_left, delayed.fallbacks(namespace)):
             value = AllocationValue(ip=ip)
             is_held_for_others = (pool.name, value.ip) in self._held_for_claims
-            is_being_leased = generated_names.lease(pool.name, value) in self._creating
-            if not is_held_for_others and not is_being_leased and self._if_free(pool, value):
+            is_being_leased = generated_names.lease(pool.name, value) in self._leases_being_created
+            if not is_held_for_others and not is_being_leased and self._is_free(pool, value):
                 return value
         return None
 
@@ -655,7 +670,9 @@ class ClaimController(Controller[AllocationClaim]):
         return True
 
     def _reuse_delay(self, pool: AllocationPool) -> ReuseDelay:
-        """Return the addresses of a pool that are still delayed."""
+        """Return the addresses of a pool whose reuse is still delayed. Those whose delay has ended are free
+        again.
+        """
         delay = self._delays.setdefault(pool.name, ReuseDelay())
         for address in delay.expire(asyncio.get_running_loop().time()):
             self._rewind_search(pool.name, AllocationValue(ip=address))
@@ -666,22 +683,22 @@ class ClaimController(Controller[AllocationClaim]):
 
         If it is held for no other claim, make it available to all, and yield the next claims that ask for it.
         """
-        wanted = _requested(claim)
+        requested = _requested_value(claim)
         for pool_name in (reference.name for reference in claim.spec.pool_refs):
-            held_for = self._held_for_claims.get((pool_name, wanted.ip), set())
-            held_for.discard(claim.key)
-            if not held_for and self._held_for_claims.pop((pool_name, wanted.ip), None) is not None:
-                self._rewind_search(pool_name, wanted)
-                yield from self._waiting.first(pool_name, wanted.ip)
+            holding_claims = self._held_for_claims.get((pool_name, requested.ip), set())
+            holding_claims.discard(claim.key)
+            if not holding_claims and self._held_for_claims.pop((pool_name, requested.ip), None) is not None:
+                self._rewind_search(pool_name, requested)
+                yield from self._waiting.first(pool_name, requested.ip)
 
-    def _rewind_search(self, name: str, value: AllocationValue) -> None:
-        """Make the search for a free value in the pool `name` start at `value` or earlier, so that it finds
+    def _rewind_search(self, pool_name: str, value: AllocationValue) -> None:
+        """Make the search for a free value in this pool start at `value` or earlier, so that it finds
         this value again.
         """
-        pool = self.objects.get(AllocationPool, name)
+        pool = self.objects.get(AllocationPool, pool_name)
         position = PoolValues(pool.spec).position(value) if pool else None
         if pool is None or position is None:
-            self._search_start.pop(name, None)
+            self._search_start.pop(pool_name, None)  # the next search starts at the beginning
         elif pool.name in self._search_start:
             seen_version, start = self._search_start[pool.name]
             self._search_start[pool.name] = seen_version, min(start, position)
@@ -697,7 +714,7 @@ class ClaimController(Controller[AllocationClaim]):
         lease = AllocationLease(metadata=metadata, spec=spec)
 
         # Other claims are reconciled during the write, and must not choose this value.
-        self._creating.add(lease.name)
+        self._leases_being_created.add(lease.name)
         try:
             created = await self._create(lease)
         except BaseException:
@@ -705,18 +722,18 @@ class ClaimController(Controller[AllocationClaim]):
             self._search_start.pop(pool.name, None)
             raise
         finally:
-            self._creating.discard(lease.name)
+            self._leases_being_created.discard(lease.name)
 
         # The value is taken, so it is no longer a candidate of any kind.
         self._reuse_delay(pool).discard(value.ip)
         self._held_for_claims.pop((pool.name, value.ip), None)
-        self._skipped.get(pool.name, {}).pop(value.ip, None)
+        self._skipped_addresses.get(pool.name, {}).pop(value.ip, None)
         return created
 
     def _lease_of(self, pool: AllocationPool, value: AllocationValue) -> AllocationLease | None:
         return self.objects.get(AllocationLease, generated_names.lease(pool.name, value))
 
-    def _why_taken(self, pool: AllocationPool, value: AllocationValue, namespace: str) -> str:
+    def _taken_message(self, pool: AllocationPool, value: AllocationValue, namespace: str) -> str:
         """Return the message for a claim in `namespace` that cannot have the `value` it asks for. The message
         does not reveal the objects of other namespaces.
         """
@@ -734,7 +751,7 @@ class ClaimController(Controller[AllocationClaim]):
         return f"{value} is taken by {holder}: ask for another, or {advice}"
 
 
-def _requested(claim: AllocationClaim) -> AllocationValue:
+def _requested_value(claim: AllocationClaim) -> AllocationValue:
     return AllocationValue(number=claim.spec.requested_number, ip=claim.spec.requested_ip)
 
 
@@ -742,24 +759,25 @@ def _address_change_conditions(claim: AllocationClaim, earlier: str, address: st
     """Return the condition AddressKept=False, in a list, if the claim's object got `address` instead of its
     `earlier` one. Return [] if it has kept its address, or asks for a specific one.
     """
-    if _requested(claim):
+    if _requested_value(claim):
         return []
     if earlier in ("", address):
         return moved(claim)  # the condition from a previous change stays, if there is one
-    what = claim.spec.attribute
-    text = f"{what} was {earlier}, which is taken or not in the pool any more, and is {address} now"
+    attribute = claim.spec.attribute
+    text = f"{attribute} was {earlier}, which is taken or not in the pool any more, and is {address} now"
     return [condition(recorded_addresses.ADDRESS_KEPT, False, "AddressChanged", text)]
 
 
 def _has_reuse_delay(pool: AllocationPool) -> bool:
+    """Return whether the pool's freed addresses wait before they are reused. `REUSE_DELAY_S` says why."""
     is_of_subnet = any(owner.kind == "Subnet" for owner in pool.owners)
     return is_of_subnet or pool.name == generated_names.endpoint_pool(DEFAULT_VPC)
 
 
 def _exhausted_message(pool: AllocationPool) -> str:
     """Return a message that says that the pool is full, and what the user can do about it."""
-    what = "ids" if pool.spec.type == "number" else "addresses"
-    problem = f"all {PoolValues(pool.spec).capacity} {what} of AllocationPool {pool.name} are in use"
+    unit = "ids" if pool.spec.type == "number" else "addresses"
+    problem = f"all {PoolValues(pool.spec).capacity} {unit} of AllocationPool {pool.name} are in use"
     owner = next((Key(reference.kind, reference.name) for reference in pool.metadata.owner_references), None)
     if owner and owner.kind == "Vpc":
         return f"{problem}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
@@ -768,7 +786,8 @@ def _exhausted_message(pool: AllocationPool) -> str:
     return f"{problem}: raise its spec.number.max, or delete objects that have one"
 
 
-def _version(pool: AllocationPool) -> str:
+def _pool_version(pool: AllocationPool) -> str:
+    """Return a text that changes whenever the pool's spec does, or the pool is created again."""
     return f"{pool.metadata.uid} {pool.metadata.generation}"
 
 
@@ -793,6 +812,9 @@ class ReuseDelay:
         return address in self._freed
 
     def add(self, address: str, namespace: str | None, until: float, claim: str = "") -> None:
+        """Delay the reuse of an address until the loop's time `until`. `namespace` and `claim` had it
+        last.
+        """
         self.discard(address)
         self._freed[address] = _Freed(until, namespace, claim)
         self._by_namespace.setdefault(namespace, OrderedDict())[address] = None
@@ -807,25 +829,24 @@ class ReuseDelay:
     def expire(self, now: float) -> Iterator[str]:
         """Forget the addresses whose delay is over, and yield them."""
         while self._freed:
-            first = next(iter(self._freed))
-            if self._freed[first].until > now:
+            earliest = next(iter(self._freed))
+            if self._freed[earliest].until > now:
                 return
-            self.discard(first)
-            yield first
+            self.discard(earliest)
+            yield earliest
 
-    def is_foreign(self, address: str, claim: AllocationClaim) -> bool:
+    def is_delayed_for(self, address: str, claim: AllocationClaim) -> bool:
         """Return whether someone else has freed `address` so recently that `claim` may not have it yet.
 
         The same claim may reuse it at once, and so may any object of the same namespace. Cluster-scoped
         objects, whose namespace is "", do not count as sharing one.
         """
         freed = self._freed.get(address)
+        if freed is None or freed.claim == claim.name:
+            return False
         namespace = claim.spec.resource_ref.namespace
-        return (
-            freed is not None
-            and freed.claim != claim.name
-            and not (namespace and freed.namespace == namespace)
-        )
+        is_same_namespace = namespace != "" and freed.namespace == namespace
+        return not is_same_namespace
 
     def freed_by(self, namespace: str | None) -> Iterator[str]:
         yield from self._by_namespace.get(namespace, ())

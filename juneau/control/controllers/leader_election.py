@@ -54,7 +54,7 @@ class LeaderElection:
         self._connection = connection
         self._identity = identity
         self._timings = timings or ElectionTimings()
-        self._collection = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
+        self._leases_path = f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
         self._name = name
         self._lease: dict[str, Any] = {}
         """The Lease as it was last read."""
@@ -70,18 +70,23 @@ class LeaderElection:
         LeadershipLost.
         """
         clock = asyncio.get_running_loop().time
-        started = clock()
-        waits = False
-        while not await self._try():
-            if not waits:
+        attempt_began_at = clock()
+        has_logged_wait = False
+        while not await self._try_to_acquire():
+            if not has_logged_wait:
                 log.info("%s waits until it can lead", self._identity)
-                waits = True
-            pause = self._timings.retry * random.uniform(0.8, _LONGEST_PAUSE)
-            until_free = self._seen_at + self._duration() - clock()
-            await asyncio.sleep(min(pause, until_free) if until_free > 0 else pause)
-            started = clock()
+                has_logged_wait = True
+
+            # The jitter keeps candidates from trying in step. Wake up earlier if the Lease expires before
+            # then.
+            pause_s = self._timings.retry * random.uniform(0.8, _LONGEST_PAUSE)
+            until_expiry_s = self._seen_at + self._expiry_s() - clock()
+            await asyncio.sleep(min(pause_s, until_expiry_s) if until_expiry_s > 0 else pause_s)
+            attempt_began_at = clock()
+
+        # Whichever task ends first ends the other: the work is over, or the Lease is lost.
         log.info("%s leads", self._identity)
-        tasks = [asyncio.create_task(work()), asyncio.create_task(self._renew(started))]
+        tasks = [asyncio.create_task(work()), asyncio.create_task(self._keep_renewing(attempt_began_at))]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -92,61 +97,70 @@ class LeaderElection:
             await asyncio.wait(tasks)
             await self._release()
 
-    async def _try(self) -> bool:
+    async def _try_to_acquire(self) -> bool:
+        """Take the Lease if it is free, and return whether this process has it. Errors are only logged."""
         try:
             async with asyncio.timeout(self._timings.deadline):
-                return await self._take()
+                return await self._acquire_if_free()
         except (StoreError, TimeoutError) as error:
             log.warning("lease %s: %s", self._name, str(error) or "timed out")
             return False
 
-    async def _take(self) -> bool:
+    async def _acquire_if_free(self) -> bool:
         """Take the Lease if it is free. Return whether this process has it."""
         await self._read_lease()
         spec = self._lease.get("spec") or {}
         holder = spec.get("holderIdentity")
-        is_free = not holder or asyncio.get_running_loop().time() >= self._seen_at + self._duration()
+        is_free = not holder or asyncio.get_running_loop().time() >= self._seen_at + self._expiry_s()
         if not is_free and holder != self._identity:
             return False
-        changes = spec.get("leaseTransitions") or 0
+
+        transitions = spec.get("leaseTransitions") or 0
         if holder != self._identity:
-            changes += 1
+            transitions += 1
         try:
-            await self._write(self._identity, changes)
+            await self._write_lease(self._identity, transitions)
         except (AlreadyExists, Conflict):
             return False  # another one was faster
         return True
 
-    def _duration(self) -> float:
+    def _expiry_s(self) -> float:
         """Return the seconds for which this process must have seen no change before the Lease is free.
 
         That is the Lease's duration less the longest pause between two reads, because the last change may
         have happened one pause before it was seen.
         """
-        duration: float = (self._lease.get("spec") or {}).get("leaseDurationSeconds") or self._timings.lease
-        return duration - _LONGEST_PAUSE * self._timings.retry
+        duration_s: float = (self._lease.get("spec") or {}).get("leaseDurationSeconds") or self._timings.lease
+        return duration_s - _LONGEST_PAUSE * self._timings.retry
 
     async def _read_lease(self) -> None:
+        """Read the Lease, and note the time if it has changed. A missing Lease is stored as an empty dict."""
         try:
-            found = await self._connection.request("GET", f"{self._collection}/{self._name}")
+            lease = await self._connection.request("GET", f"{self._leases_path}/{self._name}")
         except NotFound:
-            found = {}
-        if found != self._lease:
-            self._lease = found
+            lease = {}
+        if lease != self._lease:
+            self._lease = lease
             self._seen_at = asyncio.get_running_loop().time()
 
-    async def _write(self, holder: str, changes: int) -> None:
+    async def _write_lease(self, holder: str, transitions: int) -> None:
+        """Create or update the Lease with `holder` as its holder. With "", the Lease is free.
+
+        Raise Conflict or AlreadyExists if another process has written it since our last read.
+        """
         now = timestamp()
         spec = {
             "holderIdentity": holder,
             "leaseDurationSeconds": max(1, round(self._timings.lease)),
-            "leaseTransitions": changes,
+            "leaseTransitions": transitions,
             "acquireTime": now,
             "renewTime": now,
         }
-        before = self._lease.get("spec") or {}
-        if before.get("holderIdentity") == holder:
-            spec["acquireTime"] = before.get("acquireTime", now)
+        old_spec = self._lease.get("spec") or {}
+        if old_spec.get("holderIdentity") == holder:  # it is only a renewal
+            spec["acquireTime"] = old_spec.get("acquireTime", now)
+
+        # The old metadata has the resource version, by which the API server detects a concurrent write.
         metadata = self._lease.get("metadata") or {"name": self._name}
         lease = {
             "apiVersion": "coordination.k8s.io/v1",
@@ -155,35 +169,37 @@ class LeaderElection:
             "spec": spec,
         }
         if self._lease:
-            self._lease = await self._connection.request("PUT", f"{self._collection}/{self._name}", lease)
+            self._lease = await self._connection.request("PUT", f"{self._leases_path}/{self._name}", lease)
         else:
-            self._lease = await self._connection.request("POST", self._collection, lease)
+            self._lease = await self._connection.request("POST", self._leases_path, lease)
 
-    async def _renew(self, renewed: float) -> None:
+    async def _keep_renewing(self, renewed_at: float) -> None:
         """Renew the Lease regularly, and raise LeadershipLost when that has failed for too long.
 
-        `renewed` is the loop's time at which the last successful write began.
+        `renewed_at` is the loop's time at which the last successful write began.
         """
         clock = asyncio.get_running_loop().time
         while True:
             await asyncio.sleep(self._timings.retry)
-            started = clock()
-            limit = asyncio.timeout_at(renewed + self._timings.deadline)
+            began_at = clock()
+            timeout = asyncio.timeout_at(renewed_at + self._timings.deadline)
             try:
-                async with limit:
-                    if not await self._keep():
+                async with timeout:
+                    if not await self._renew_once():
                         raise LeadershipLost(f"another process took the lease {self._name}")
-                renewed = started
+                renewed_at = began_at
             except (StoreError, TimeoutError) as error:
                 log.warning("renew lease %s: %s", self._name, str(error) or "timed out")
-                if limit.expired() or clock() >= renewed + self._timings.deadline:  # timers may fire early
+                if (
+                    timeout.expired() or clock() >= renewed_at + self._timings.deadline
+                ):  # timers may fire early
                     raise LeadershipLost(f"the lease {self._name} could not be renewed") from error
 
-    async def _keep(self) -> bool:
+    async def _renew_once(self) -> bool:
         """Renew the Lease. Return False if another process has it."""
         while self._is_ours():
             try:
-                await self._write(self._identity, self._lease["spec"]["leaseTransitions"])
+                await self._write_lease(self._identity, self._lease["spec"]["leaseTransitions"])
             except Conflict:  # an earlier response was lost, or a label was changed
                 await self._read_lease()
             else:
@@ -199,6 +215,6 @@ class LeaderElection:
             return
         try:
             async with asyncio.timeout(self._timings.retry):
-                await self._write("", self._lease["spec"]["leaseTransitions"])
+                await self._write_lease("", self._lease["spec"]["leaseTransitions"])
         except (StoreError, TimeoutError) as error:
             log.info("release lease %s: %s", self._name, str(error) or "timed out")

@@ -72,7 +72,7 @@ _Version: TypeAlias = tuple[Key, str]
 
 
 @dataclass(slots=True)
-class _Pass:
+class _RunningReconcile:
     """A running reconcile of a controller that ignores its own writes.
 
     A watch may report a write before its response arrives. So only at the end is it known which changes were
@@ -86,7 +86,9 @@ class _Pass:
     writes: set[_Version] = field(default_factory=set)
 
 
-_current_pass: Final[ContextVar[_Pass | None]] = ContextVar("current_pass", default=None)
+_current_reconcile: Final[ContextVar[_RunningReconcile | None]] = ContextVar(
+    "current_reconcile", default=None
+)
 
 
 class Manager:
@@ -103,25 +105,32 @@ class Manager:
         """
         # All tenants' Pods arrive through one watch. If it lagged behind a burst, so would another's Pod.
         self.informer = Informer(store, _KINDS, self._on_change, urgent=(Pod,))
-        made = [controller(store, self.informer, installation) for controller in controllers]
-        self.controllers = {controller.kind.__name__: controller for controller in made}
-        for controller in made:
+        instances = [controller(store, self.informer, installation) for controller in controllers]
+        self.controllers = {controller.kind.__name__: controller for controller in instances}
+        for controller in instances:
             controller.enqueue = self._add
             controller.on_written = _note_write
-        self._selective = [
-            each for each in self.controllers.values() if type(each).ignores is not Controller.ignores
+        self._filtering_controllers = [
+            controller
+            for controller in self.controllers.values()
+            if type(controller).ignores is not Controller.ignores
         ]
         """The controllers that override `Controller.ignores`. Only they are asked whether a change can be
         ignored.
         """
         self._watch = watch
         self.on_reconciled: Callable[[str, Result, float], None] = lambda kind, result, seconds: None
+
+        # With a lab's store, the order of work must not depend on the clock, so that ids are reproducible.
         self._pacing = by_steps if getattr(store, "is_reproducible", False) else nullcontext
-        last = {kind for kind, controller in self.controllers.items() if controller.last}
+
+        low_priority = {kind for kind, controller in self.controllers.items() if controller.last}
         starting = {kind for kind, controller in self.controllers.items() if controller.starts_work}
-        tenant = partial(tenant_of, self.informer.objects)
-        self._queue = WorkQueue(last, tenant, per_tenant=_PER_TENANT, in_order=_IN_ORDER, starting=starting)
-        self._passes: dict[Key, _Pass] = {}
+        tenant_of_key = partial(tenant_of, self.informer.objects)
+        self._queue = WorkQueue(
+            low_priority, tenant_of_key, per_tenant=_PER_TENANT, in_order=_IN_ORDER, starting=starting
+        )
+        self._running: dict[Key, _RunningReconcile] = {}
         self._backlog: OrderedDict[Key, OrderedDict[Key, None]] = OrderedDict()
         """The objects that are not in the work queue yet, because one change concerned too many to add them
         at once. Each key is the tenant, a Vpc or namespace, of the changed object. Its value is an ordered
@@ -136,10 +145,10 @@ class Manager:
         with self._pacing():
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.informer.run())
-                group.create_task(self._feed())
+                group.create_task(self._queue_backlog())
                 await self.informer.wait_synced()
                 for _ in range(_WORKERS):
-                    group.create_task(self._work())
+                    group.create_task(self._run_worker())
 
     @property
     def is_idle(self) -> bool:
@@ -151,93 +160,108 @@ class Manager:
         """The number of objects that wait or are being reconciled, without those that wait for a retry."""
         return self._queue.depth + sum(map(len, self._backlog.values()))
 
-    async def settled(self, latest: Callable[[type[Resource]], int]) -> None:
+    async def settled(self, latest_version: Callable[[type[Resource]], int]) -> None:
         """Wait until the informer has seen the last change of each kind, and no reconcile is left to do.
-        `latest` returns the resource version of a kind's last change in the store.
+        `latest_version` returns the resource version of a kind's last change in the store.
         """
-        seen = self.informer.seen
-        while not self.is_idle or any(seen.get(kind, -1) < latest(kind) for kind in _KINDS):  # noqa: ASYNC110
+
+        def is_behind() -> bool:
+            return any(self.informer.seen.get(kind, -1) < latest_version(kind) for kind in _KINDS)
+
+        while not self.is_idle or is_behind():  # noqa: ASYNC110
             await asyncio.sleep(0 if self.is_idle else 0.001)
 
     def _on_change(self, old: Resource | None, new: Resource | None) -> None:
+        """Queue all objects that a change affects. `old` is None for a new object, and `new` for a deleted
+        one.
+        """
         self._watch(old, new)
         changed = new or old
         assert changed is not None
         key = changed.key
         version = (key, new.metadata.resource_version) if new else None
-        pool = _only_pool_concerned(old, new)
-        if pool:
-            self._add(Key("AllocationPool", pool), version)
-            return
-        heeding = dict(self.controllers)
-        for controller in self._selective:
-            if controller.ignores(old, new):
-                del heeding[controller.kind.__name__]
-        if key.kind in heeding or changed.is_deleted:
-            self._add(key, version)
-        self._add_all(key, dict.fromkeys(self._concerned(old, new, heeding)), version)
-        for controller in self.controllers.values():
-            freed = controller.freed(key)
-            if freed:  # also after their own writes, because `freed` has forgotten their refusals
-                self._add_all(key, dict.fromkeys(freed), None)
 
-    def _concerned(
-        self, old: Resource | None, new: Resource | None, heeding: Mapping[str, Controller[Any]]
+        # A change of address counts comes with each Pod, and concerns only the pool's controller.
+        pool_name = _only_affected_pool(old, new)
+        if pool_name:
+            self._add(Key("AllocationPool", pool_name), version)
+            return
+
+        # Queue the object itself and those that depend on it, except for controllers that ignore the change.
+        interested = dict(self.controllers)
+        for controller in self._filtering_controllers:
+            if controller.ignores(old, new):
+                del interested[controller.kind.__name__]
+        if key.kind in interested or changed.is_deleted:  # a finalizer always runs
+            self._add(key, version)
+        self._add_all(key, dict.fromkeys(self._affected_keys(old, new, interested)), version)
+
+        # The change may end another object's violation of an admission rule.
+        for controller in self.controllers.values():
+            unblocked = controller.freed(key)
+            if unblocked:  # also after their own writes, because their refusals are forgotten now
+                self._add_all(key, dict.fromkeys(unblocked), version=None)
+
+    def _affected_keys(
+        self, old: Resource | None, new: Resource | None, interested: Mapping[str, Controller[Any]]
     ) -> Iterator[Key]:
         """Yield the objects to queue because another has changed from `old` to `new`: its owner, those that
         controllers name as related, and those that it no longer refers to. If it is gone, or more than its
         status has changed, also yield those that it referred to and that are being deleted.
 
-        `heeding` has the controllers that do not ignore the change, by the name of their kind.
+        `interested` has the controllers that do not ignore the change, by the name of their kind.
         """
         if old is not None and (new is None or not has_same_request(old, new)):
-            yield from self._linked(old, heeding)
-            kept = {target for _, target in referenced_keys(new)} if new else set()
+            yield from self._owner_and_related(old, interested)
+            still_referenced = {target for _, target in referenced_keys(new)} if new else set()
             for _, target in referenced_keys(old):
-                found = self.informer.objects.at(target)
-                if found is not None and found.is_deleted:
+                referenced = self.informer.objects.at(target)
+                if referenced is not None and referenced.is_deleted:
                     yield target  # its finalizer may be removable now
-                elif target.kind in heeding and target not in kept:
+                elif target.kind in interested and target not in still_referenced:
                     yield target
         if new is not None:
-            yield from self._linked(new, heeding)
+            yield from self._owner_and_related(new, interested)
 
-    def _linked(self, changed: Resource, heeding: Mapping[str, Controller[Any]]) -> Iterator[Key]:
+    def _owner_and_related(
+        self, changed: Resource, interested: Mapping[str, Controller[Any]]
+    ) -> Iterator[Key]:
         """Yield the controlling owner of `changed`, and the objects that controllers name in `related` for
-        it. Only the controllers in `heeding` count, which has those that do not ignore the change, by the
+        it. Only the controllers in `interested` count, which has those that do not ignore the change, by the
         name of their kind.
         """
         # Users can list any number of other owners, also objects of other tenants.
-        owner = next((each for each in changed.owners if each.controller), None)
-        if owner and owner.kind in heeding:
+        owner = next((reference for reference in changed.owners if reference.controller), None)
+        if owner and owner.kind in interested:
             yield Key(owner.kind, owner.name, changed.namespace if is_namespaced(owner.kind) else "")
-        for controller in heeding.values():
+        for controller in interested.values():
             for related in controller.related(changed):
                 yield related if isinstance(related, Key) else related.key
 
-    def _add_all(self, changed: Key, concerned: Mapping[Key, None], version: _Version | None) -> None:
-        """Queue the objects `concerned` by a change of the object `changed`. If they are more than 64, leave
-        them to a background task, which queues them in batches.
+    def _add_all(self, changed: Key, affected: Mapping[Key, None], version: _Version | None) -> None:
+        """Queue the objects that a change of the object `changed` has affected. If they are more than 64,
+        leave them to a background task, which queues them in batches.
         """
-        if len(concerned) <= _BATCH:
-            for key in concerned:
+        if len(affected) <= _BATCH:
+            for key in affected:
                 if key.kind in self.controllers and self.informer.objects.at(key) is not None:
                     self._add(key, version)
             return
         tenant = tenant_of(self.informer.objects, changed)
-        self._backlog.setdefault(tenant, OrderedDict()).update(concerned)
+        self._backlog.setdefault(tenant, OrderedDict()).update(affected)
         self._has_backlog.set()
 
-    async def _feed(self) -> None:
+    async def _queue_backlog(self) -> None:
         """Queue the objects that were set aside because one change concerned too many at once. Do so in
         batches, round-robin among tenants, until cancelled.
         """
         while await self._has_backlog.wait():
             tenant, keys = self._backlog.popitem(last=False)
             for _ in range(min(len(keys), _BATCH)):
-                self._add(keys.popitem(last=False)[0])
+                key, _ = keys.popitem(last=False)
+                self._add(key)
             if keys:
-                self._backlog[tenant] = keys
+                self._backlog[tenant] = keys  # at the end, behind the other tenants
             elif not self._backlog:
                 self._has_backlog.clear()
             await checkpoint()
@@ -249,25 +273,29 @@ class Manager:
         If the object is being reconciled by a controller that ignores its own writes, the decision waits for
         the end of that reconcile, and nothing is queued if `change` was one of its writes.
         """
-        if change is not None and key in self._passes:
-            self._passes[key].changes.add(change)
+        if change is not None and key in self._running:
+            self._running[key].changes.add(change)
         elif key.kind in self.controllers:
             self._queue.add(key)
 
     @contextmanager
     def _ignoring_own_writes(self, key: Key) -> Iterator[None]:
-        running = _Pass()
-        self._passes[key] = running
-        token = _current_pass.set(running)
+        """Hold back the changes that would queue the object `key` while it is reconciled. At the end, queue
+        it again only if one of those changes was not this reconcile's own write.
+        """
+        running = _RunningReconcile()
+        self._running[key] = running
+        token = _current_reconcile.set(running)
         try:
             yield
         finally:
-            _current_pass.reset(token)
-            del self._passes[key]
-            if not running.changes <= running.writes:
+            _current_reconcile.reset(token)
+            del self._running[key]
+            if running.changes - running.writes:
                 self._queue.add(key)
 
-    async def _work(self) -> None:
+    async def _run_worker(self) -> None:
+        """Reconcile queued objects, one at a time, until cancelled. After a failure, the queue retries."""
         while True:
             key = await self._queue.take()
             began = time.monotonic()
@@ -299,6 +327,9 @@ class Manager:
             await asyncio.sleep(0)
 
     async def _reconcile(self, controller: Controller[Any], key: Key) -> None:
+        """Reconcile the object `key`, or finalize it if it is being deleted. If a write is refused, show the
+        error in the object's Ready condition, and raise it.
+        """
         resource = self.informer.objects.at(key)
         if resource is None:
             return
@@ -316,12 +347,13 @@ class Manager:
 
 
 def _note_write(written: Resource) -> None:
-    running = _current_pass.get()
+    """Record a write as the running reconcile's own, if that reconcile ignores its own writes."""
+    running = _current_reconcile.get()
     if running is not None:
         running.writes.add((written.key, written.metadata.resource_version))
 
 
-def _only_pool_concerned(old: Resource | None, new: Resource | None) -> str:
+def _only_affected_pool(old: Resource | None, new: Resource | None) -> str:
     """Return the name of the AllocationPool of a Subnet or Vpc, if only the address usage or the recorded
     addresses of that object have changed. Such a change concerns only the pool's controller, which writes
     both.

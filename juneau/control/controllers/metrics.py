@@ -34,8 +34,8 @@ class ControllerMetrics:
         self._text = b""
         self._valid_until = -inf
         name = "juneau_controller_reconcile"
-        self._results = Counter(name, "Reconciles, by result.", ("kind", "result"), registry=registry)
-        self._seconds = Histogram(
+        self._result_counter = Counter(name, "Reconciles, by result.", ("kind", "result"), registry=registry)
+        self._duration_histogram = Histogram(
             f"{name}_duration_seconds", "How long they took.", ("kind",), buckets=_BUCKETS, registry=registry
         )
         ProcessCollector(registry=registry)
@@ -46,12 +46,15 @@ class ControllerMetrics:
         self._manager = manager
         manager.on_reconciled = self._observe
         for kind in manager.controllers:  # `increase` misses the first error of a new series
-            self._results.labels(kind, "error")
+            self._result_counter.labels(kind, "error")
 
     def add(self, collector: Collector) -> None:
         self._registry.register(collector)
 
     def text(self) -> bytes:
+        """Return the metrics in Prometheus' text format. The text is cached briefly, so that frequent scrapes
+        cannot take up the CPU.
+        """
         began = time.monotonic()
         if began >= self._valid_until:
             self._text = generate_latest(self._registry)
@@ -59,8 +62,8 @@ class ControllerMetrics:
         return self._text
 
     def _observe(self, kind: str, result: Result, seconds: float) -> None:
-        self._results.labels(kind, result).inc()
-        self._seconds.labels(kind).observe(seconds)
+        self._result_counter.labels(kind, result).inc()
+        self._duration_histogram.labels(kind).observe(seconds)
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         version = GaugeMetricFamily("juneau_controller_build_info", "Always 1.", labels=["version"])
@@ -70,15 +73,15 @@ class ControllerMetrics:
         yield GaugeMetricFamily("juneau_controller_leader", "1 if this replica leads.", manager is not None)
         if manager is None:
             return
-        text = "Objects that wait or are being reconciled."
-        yield GaugeMetricFamily("juneau_controller_workqueue_depth", text, manager.depth)
-        text = "For how long changes in the cluster have not reached the leader; 0 while they do."
-        yield GaugeMetricFamily("juneau_controller_view_age_seconds", text, manager.informer.age_s)
-        yield from _addresses(manager.informer.objects)
-        yield _routes_without_router(manager.informer.objects)
+        help_text = "Objects that wait or are being reconciled."
+        yield GaugeMetricFamily("juneau_controller_workqueue_depth", help_text, manager.depth)
+        help_text = "For how long changes in the cluster have not reached the leader; 0 while they do."
+        yield GaugeMetricFamily("juneau_controller_view_age_seconds", help_text, manager.informer.age_s)
+        yield from _address_gauges(manager.informer.objects)
+        yield _routes_without_router_gauge(manager.informer.objects)
 
 
-def _addresses(objects: Objects) -> Iterator[GaugeMetricFamily]:
+def _address_gauges(objects: Objects) -> Iterator[GaugeMetricFamily]:
     """Yield the numbers of used and free addresses. The label `subnet` is empty for an endpoint pool.
 
     The numbers come from the AllocationPools, because those in the status of a Subnet may lag.
@@ -92,18 +95,18 @@ def _addresses(objects: Objects) -> Iterator[GaugeMetricFamily]:
         subnet = subnet_of(objects, pool)
         vpc = vpc_of(objects, pool)
         if subnet:
-            values = [subnet.spec.vpc, subnet.name]
+            label_values = [subnet.spec.vpc, subnet.name]
         elif vpc:
-            values = [vpc.name, ""]
+            label_values = [vpc.name, ""]
         else:
             continue
-        used.add_metric(values, pool.status.allocated)
-        free.add_metric(values, max(pool.status.capacity - pool.status.allocated, 0))
+        used.add_metric(label_values, pool.status.allocated)
+        free.add_metric(label_values, max(pool.status.capacity - pool.status.allocated, 0))
     yield from (used, free)
 
 
-def _routes_without_router(objects: Objects) -> GaugeMetricFamily:
-    """Return a series for each RouteTable that has routes of the type `router`."""
+def _routes_without_router_gauge(objects: Objects) -> GaugeMetricFamily:
+    """Return a gauge that counts, for each RouteTable with routes to routers, those that drop packets."""
 
     @cache  # many routes may name one Service
     def has_active_pod(key: Key) -> bool:
@@ -119,11 +122,11 @@ def _routes_without_router(objects: Objects) -> GaugeMetricFamily:
         if not any(route.via.type == "router" for route in table.spec.routes):
             continue
 
-        dropping = 0
+        dropping_count = 0
         for route in table.status.routes:
             router = route.via.router
             is_forwarded = route.state == "Active" and router is not None and has_active_pod(router.key)
             if route.via.type == "router" and not is_forwarded:
-                dropping += 1
-        gauge.add_metric([table.spec.vpc, table.name], dropping)
+                dropping_count += 1
+        gauge.add_metric([table.spec.vpc, table.name], dropping_count)
     return gauge

@@ -28,7 +28,7 @@ from juneau.control.controllers.base import Controller, claimed_id, condition, p
 _TABLE_ID = "status.tableID"
 _DOMAIN_TABLE_ID = "status.domainTableID"
 _EGRESS_TABLE_ID = "status.egressTableID"
-_LOST: Final = "a rollback has removed {}: set it again, or recreate the gateway without it"
+_LOST_FIELD_MESSAGE: Final = "a rollback has removed {}: set it again, or recreate the gateway without it"
 
 
 class NATGatewayController(Controller[NATGateway]):
@@ -49,38 +49,56 @@ class NATGatewayController(Controller[NATGateway]):
                 yield Key("NATGateway", changed.spec.resource_ref.name)
 
     async def reconcile(self, gateway: NATGateway) -> None:
-        # With allowedDomains a gateway has the first guard, and with an egress address both.
-        guard, address_guard = map(self._guard, generated_names.rollback_guards(gateway.key))
+        """Give the gateway a table id, and report its conditions.
+
+        After a rollback, an earlier CRD removes `allowedDomains` and `egressAddress`, and the gateway would
+        then allow too much. So a gateway with these fields has *guards*: placeholder AllocationClaims that
+        record that the field was set. A guard without its field means that a rollback or a user has removed
+        the field.
+        """
+        # With allowedDomains a gateway has the domain guard, and with an egress address both guards.
+        domain_guard, address_guard = map(self._find_guard, generated_names.rollback_guards(gateway.key))
 
         if gateway.spec.egress_address:
             await self._allocate_with_address(gateway)
         elif address_guard and _was_pruned(gateway, address_guard, gateway.status.egress_table_id):
-            await self._report_lost(gateway, "AddressLost", "spec.egressAddress")
-        elif address_guard:
-            await self.disown(guard or address_guard)  # each deletion queues the gateway again
+            await self._report_lost_field(gateway, "AddressLost", "spec.egressAddress")
+        elif address_guard:  # the user has removed the address
+            await self.disown(domain_guard or address_guard)  # each deletion queues the gateway again
         elif gateway.spec.allowed_domains is not None:
             await self._allocate_with_domains(gateway)
-        elif guard and _was_pruned(gateway, guard, gateway.status.domain_table_id):
-            await self._report_lost(gateway, "DomainsLost", "spec.allowedDomains")
-        elif guard:
-            await self.disown(guard)
+        elif domain_guard and _was_pruned(gateway, domain_guard, gateway.status.domain_table_id):
+            await self._report_lost_field(gateway, "DomainsLost", "spec.allowedDomains")
+        elif domain_guard:  # the user has removed the domains
+            await self.disown(domain_guard)
         else:
             await self._allocate(gateway, _TABLE_ID)
 
-    def _guard(self, name: str) -> AllocationClaim | None:
+    def _find_guard(self, name: str) -> AllocationClaim | None:
+        """Return the AllocationClaim with this name if it is a guard, which records a field for a
+        rollback.
+        """
         claim = self.objects.get(AllocationClaim, name)
         return claim if claim and claim.spec.attribute == ROLLBACK_GUARD else None
 
-    async def _report_lost(self, gateway: NATGateway, reason: str, field: str) -> None:
-        await self.report(gateway, ready(False, reason, _LOST.format(field)), self._routed(gateway))
+    async def _report_lost_field(self, gateway: NATGateway, reason: str, field: str) -> None:
+        await self.report(
+            gateway, ready(False, reason, _LOST_FIELD_MESSAGE.format(field)), self._routed_condition(gateway)
+        )
 
     async def _allocate_with_domains(self, gateway: NATGateway) -> None:
+        """Give a gateway with `allowedDomains` its table id, and then create the guard that records that
+        field.
+        """
         claim = await self._allocate(gateway, _DOMAIN_TABLE_ID)
         if claim is not None and claimed_id(claim):
-            name, _ = generated_names.rollback_guards(gateway.key)
-            await self.own(claim, _new_guard(name, claim))
+            guard_name, _ = generated_names.rollback_guards(gateway.key)
+            await self.own(claim, _new_guard(guard_name, claim))
 
     async def _allocate_with_address(self, gateway: NATGateway) -> None:
+        """Give a gateway with an `egressAddress` its table id, and then create the two guards, which are
+        placeholder claims that record that field for a rollback.
+        """
         claim = await self._allocate(gateway, _EGRESS_TABLE_ID)
         vpc = self.objects.get(Vpc, gateway.spec.vpc)
         if claim is None or not claimed_id(claim) or vpc is None:
@@ -88,8 +106,8 @@ class NATGatewayController(Controller[NATGateway]):
 
         # The Vpc owns the guards, because an earlier controller releases the claim that it does not know.
         # The address guard comes first: without it, the other would be taken for that of allowedDomains.
-        for name in reversed(generated_names.rollback_guards(gateway.key)):
-            if await self.own(vpc, _new_guard(name, claim)) is None:
+        for guard_name in reversed(generated_names.rollback_guards(gateway.key)):
+            if await self.own(vpc, _new_guard(guard_name, claim)) is None:
                 return  # a released claim still has the name; its deletion queues the gateway again
 
     async def _allocate(self, gateway: NATGateway, attribute: str) -> AllocationClaim | None:
@@ -99,16 +117,21 @@ class NATGatewayController(Controller[NATGateway]):
         claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
         table_id = claimed_id(claim)
         refusals = nat_gateways.validate_nat_gateway(self.objects, gateway, None, self.installation)
-        state = (
-            self.missing(Key("Vpc", gateway.spec.vpc))
-            or self.refusal(gateway, "NotAllowed", refusals)
-            or (ready(True, "ReconcileSucceeded") if table_id else ready(False, "NotReady", pending(claim)))
-        )
+        if problem := self.missing(Key("Vpc", gateway.spec.vpc)) or self.refusal(
+            gateway, "NotAllowed", refusals
+        ):
+            readiness = problem
+        elif not table_id:
+            readiness = ready(False, "NotReady", pending(claim))
+        else:
+            readiness = ready(True, "ReconcileSucceeded")
 
+        # Each kind of gateway has a status field of its own, so a node of an earlier release, which would not
+        # enforce the gateway's restriction, sees no id.
         await self.report(
             gateway,
-            state,
-            self._routed(gateway),
+            readiness,
+            self._routed_condition(gateway),
             table_id=table_id if attribute == _TABLE_ID else 0,
             domain_table_id=table_id if attribute == _DOMAIN_TABLE_ID else 0,
             egress_table_id=table_id if attribute == _EGRESS_TABLE_ID else 0,
@@ -116,33 +139,41 @@ class NATGatewayController(Controller[NATGateway]):
         await self.release(gateway, claim)
         return claim
 
-    def _routed(self, gateway: NATGateway) -> Condition:
-        tables = (
-            t
-            for t in self.objects.referring(RouteTable, gateway)
-            if not nat_gateways.vpc_mismatch_message(t, gateway)
-        )
-        vias = (via for table in tables for via in _written_routes(table))
-        if any(via.type == "natGateway" and via.nat_gateway == gateway.name for via in vias):
-            return condition("Routed", True, "RouteFound")
-        route = f"{{dst: 0.0.0.0/0, via: {{type: natGateway, natGateway: {gateway.name}}}}}"
+    def _routed_condition(self, gateway: NATGateway) -> Condition:
+        """Return the condition Routed, which says whether a route of the gateway's Vpc points to the
+        gateway.
+        """
+        for table in self.objects.referring(RouteTable, gateway):
+            if nat_gateways.vpc_mismatch_message(table, gateway):
+                continue  # a table of another Vpc cannot use the gateway
+            for via in _user_route_vias(table):
+                if via.type == "natGateway" and via.nat_gateway == gateway.name:
+                    return condition("Routed", True, "RouteFound")
+
+        # Suggest a table that a Subnet names, or else the Vpc's main table.
         subnets = self.objects.referring(Subnet, Key("Vpc", gateway.spec.vpc))
-        named = min(filter(None, (each.spec.route_table for each in subnets)), default=gateway.spec.vpc)
-        hint = f"add {route} to spec.routes of RouteTable {named}"
+        table_names = [subnet.spec.route_table for subnet in subnets if subnet.spec.route_table]
+        table_name = min(table_names, default=gateway.spec.vpc)
+        route = f"{{dst: 0.0.0.0/0, via: {{type: natGateway, natGateway: {gateway.name}}}}}"
+        hint = f"add {route} to spec.routes of RouteTable {table_name}"
         return condition("Routed", False, "NoRoute", f"no route points to it: {hint}")
 
 
 def _new_guard(name: str, claim: AllocationClaim) -> AllocationClaim:
+    """Return a guard: a placeholder copy of a gateway's claim, which records a field for a rollback."""
     spec = claim.spec.model_copy(update={"attribute": ROLLBACK_GUARD})
     return AllocationClaim(metadata=ObjectMeta(name=name), spec=spec)
 
 
 def _was_pruned(gateway: NATGateway, guard: AllocationClaim, table_id: int) -> bool:
-    """Return whether an earlier CRD has removed the guarded field. A user would have left its `table_id`."""
+    """Return whether a rollback to an earlier CRD has removed the gateway's field that `guard` records.
+
+    That CRD also removes `table_id` from the status. If a user removes the field, the id is still there.
+    """
     return not table_id and guard.spec.resource_ref.uid == gateway.metadata.uid
 
 
-def _written_routes(table: RouteTable) -> Iterator[Via]:
+def _user_route_vias(table: RouteTable) -> Iterator[Via]:
     """Yield the `via` of each route that users have written, the last one first.
 
     They are read from the end of `status.routes`, where they follow the automatic routes, which may be

@@ -31,47 +31,54 @@ class NodeController(Controller[Node]):
         self._providers: dict[str, Vpc] = {}
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the Nodes to reconcile after a change, and keep the list of provider Vpcs up to date."""
         match changed:
             case Vpc():
-                known = self._providers.pop(changed.name, None)
+                old_provider = self._providers.pop(changed.name, None)
                 vpc = self.objects.get(Vpc, changed.name)
                 if vpc is not None and vpc.spec.nat_source_subnet:
                     self._providers[vpc.name] = vpc
-                    if known is None or known.metadata.uid != vpc.metadata.uid:
+                    if (
+                        old_provider is None or old_provider.metadata.uid != vpc.metadata.uid
+                    ):  # it is a new provider
                         yield from self.objects.all(Node)
-            case ServiceNATAttachment() if not self._is_made(changed.name, changed.spec.vpc):
+            case ServiceNATAttachment() if not self._has_attachment(changed.name, changed.spec.vpc):
                 yield Key("Node", changed.spec.node_name)
             case Pod() if self.installation.restricts_placement:
+                # The Pod may be juneau's daemon or a tenant's Pod, and either decides the node's label.
                 node = self.objects.get(Node, changed.spec.node_name)
                 if node is not None and not node.has_proof:
                     yield node
 
-    def _is_made(self, name: str, vpc: str) -> bool:
+    def _has_attachment(self, name: str, vpc: str) -> bool:
         """Return whether the ServiceNATAttachment `name` exists, and is owned by the current provider Vpc
         called `vpc`.
         """
-        found = self.objects.get(ServiceNATAttachment, name)
+        attachment = self.objects.get(ServiceNATAttachment, name)
         provider = self._providers.get(vpc)
-        return found is not None and provider is not None and found.is_owned_by(provider)
+        return attachment is not None and provider is not None and attachment.is_owned_by(provider)
 
     async def reconcile(self, node: Node) -> None:
         # The label is urgent, but a cluster that refuses it must not leave the node without SNAT addresses.
         try:
-            await self._label(node)
+            await self._update_absent_label(node)
         except StoreError:
             await self._attach_to_providers(node)
             raise
         await self._attach_to_providers(node)
 
     async def _attach_to_providers(self, node: Node) -> None:
+        """Create the node's missing ServiceNATAttachments, which get it a SNAT address in each provider
+        Vpc.
+        """
         for vpc in list(self._providers.values()):
             name = generated_names.nat_attachment(node.name, vpc.name)
-            if not self._is_made(name, vpc.name):
+            if not self._has_attachment(name, vpc.name):
                 metadata = ObjectMeta(name=name, labels={VPC_LABEL: vpc_label_value(vpc.name)})
                 spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
                 await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
 
-    async def _label(self, node: Node) -> None:
+    async def _update_absent_label(self, node: Node) -> None:
         """Give a Node without juneau the label that tenants' Pods avoid, and take it from any other Node.
 
         A Node that has such Pods never gets it, because its kubelet would end them at its next start. Neither
@@ -82,7 +89,7 @@ class NodeController(Controller[Node]):
         needs_label = (
             self.installation.restricts_placement
             and not has_juneau(self.objects, node)
-            and not self._is_starting(node)
+            and not self._has_startup_taint(node)
             and not _has_subnet_pods(self.objects.pods_on(node.name))
         )
 
@@ -94,9 +101,11 @@ class NodeController(Controller[Node]):
             if not _has_subnet_pods(listing.items):
                 self.learn(await self.store.label(node.with_metadata(labels={NODE_ABSENT: "true"})))
 
-    def _is_starting(self, node: Node) -> bool:
-        keys = (STARTUP_TAINT, self.installation.startup_taint)
-        return any(taint.key in keys and taint.effect != "PreferNoSchedule" for taint in node.spec.taints)
+    def _has_startup_taint(self, node: Node) -> bool:
+        taint_keys = (STARTUP_TAINT, self.installation.startup_taint)
+        return any(
+            taint.key in taint_keys and taint.effect != "PreferNoSchedule" for taint in node.spec.taints
+        )
 
 
 def _has_subnet_pods(pods: Iterable[Pod]) -> bool:

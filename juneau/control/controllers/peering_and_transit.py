@@ -33,11 +33,11 @@ from juneau.control.controllers.base import (
     ready,
 )
 from juneau.control.controllers.routes import (
-    REQUESTED,
+    REQUESTED_BLACKHOLE,
     RouteProblem,
-    by_address,
-    not_found,
-    not_ready,
+    not_found_problem,
+    not_ready_problem,
+    sorted_by_address,
     state_fields,
 )
 
@@ -50,15 +50,17 @@ class VpcPeeringController(Controller[VpcPeering]):
             yield from self.objects.referring(VpcPeering, changed)
 
     async def reconcile(self, peering: VpcPeering) -> None:
-        one, other = (Key("Vpc", name) for name in peering.spec.vpcs)
-        problem = self.missing(one, other)
-        if problem is None and not _was_checked(peering):
-            refusals = cidr_overlaps.check_connection(self.objects, one.name, [other], self.installation)
+        first_vpc, second_vpc = (Key("Vpc", name) for name in peering.spec.vpcs)
+        problem = self.missing(first_vpc, second_vpc)
+        if problem is None and not _was_checked_for_overlaps(peering):
+            refusals = cidr_overlaps.check_connection(
+                self.objects, first_vpc.name, [second_vpc], self.installation
+            )
             problem = self.refusal(peering, "Overlapping", refusals)
         await self.report(peering, problem or ready(True, "ReconcileSucceeded"))
 
 
-def _was_checked(link: VpcPeering | TransitGatewayAttachment) -> bool:
+def _was_checked_for_overlaps(link: VpcPeering | TransitGatewayAttachment) -> bool:
     """Return whether a link was ready at its present generation, so that it needs no check for overlaps.
 
     An overlap that arises later leaves the link ready. The new Subnet is the one that is not ready.
@@ -76,18 +78,21 @@ class TransitGatewayController(Controller[TransitGateway]):
 
     async def reconcile(self, gateway: TransitGateway) -> None:
         table = await self._ensure_default_table(gateway)
-        state = ready(True, "ReconcileSucceeded")
-        if table is None:
-            other = self.objects.get(TransitGatewayRouteTable, gateway.name)
-            owner = other.spec.transit_gateway if other else ""
-            owner = f"TransitGateway {owner}" if owner != gateway.name else "an earlier TransitGateway"
-            hint = "delete it, because the default table needs this name"
-            state = ready(False, "DefaultRouteTableMissing", f"{other} belongs to {owner}: {hint}")
-        await self.report(gateway, state, default_route_table=table.name if table else "")
+        if table is not None:
+            await self.report(gateway, ready(True, "ReconcileSucceeded"), default_route_table=table.name)
+            return
+
+        # Another table has the name that the default table needs.
+        other_table = self.objects.get(TransitGatewayRouteTable, gateway.name)
+        owner_name = other_table.spec.transit_gateway if other_table else ""
+        owner = "an earlier TransitGateway" if owner_name == gateway.name else f"TransitGateway {owner_name}"
+        message = f"{other_table} belongs to {owner}: delete it, because the default table needs this name"
+        await self.report(gateway, ready(False, "DefaultRouteTableMissing", message), default_route_table="")
 
     async def _ensure_default_table(self, gateway: TransitGateway) -> TransitGatewayRouteTable | None:
-        found = self.objects.get(TransitGatewayRouteTable, gateway.name)
-        if found is not None and found.spec.transit_gateway != gateway.name:
+        """Create the gateway's default table, and return it. Return None if another table has its name."""
+        existing = self.objects.get(TransitGatewayRouteTable, gateway.name)
+        if existing is not None and existing.spec.transit_gateway != gateway.name:
             return None
         spec = TransitGatewayRouteTableSpec(transit_gateway=gateway.name)  # the routes are the user's
         return await self.own(
@@ -103,16 +108,20 @@ class TransitGatewayAttachmentController(Controller[TransitGatewayAttachment]):
             yield from self.objects.referring(TransitGatewayAttachment, changed)
 
     async def reconcile(self, attachment: TransitGatewayAttachment) -> None:
-        needed = [Key("Vpc", attachment.spec.vpc), Key("TransitGateway", attachment.spec.transit_gateway)]
-        tables = dict.fromkeys((attachment.association, *attachment.propagations))
-        needed += [Key("TransitGatewayRouteTable", name) for name in tables]
+        """Report whether the attachment is ready: its Vpc, gateway and tables exist and fit together."""
         spec = attachment.spec
-        used = sorted(attachment.tables)
-        foreign = inter_vpc.check_tables_belong_to_gateway(self.objects, spec.transit_gateway, used)
-        problem = self.missing(*needed) or self.refusal(attachment, "RouteTableForeign", foreign)
-        if problem is None and not _was_checked(attachment):
-            refusals = cidr_overlaps.check_connection(self.objects, spec.vpc, used, self.installation)
-            problem = self.refusal(attachment, "Overlapping", refusals)
+        table_names = dict.fromkeys((attachment.association, *attachment.propagations))
+        required = [Key("Vpc", spec.vpc), Key("TransitGateway", spec.transit_gateway)]
+        required += [Key("TransitGatewayRouteTable", name) for name in table_names]
+
+        table_keys = sorted(attachment.tables)
+        foreign_tables = inter_vpc.check_tables_belong_to_gateway(
+            self.objects, spec.transit_gateway, table_keys
+        )
+        problem = self.missing(*required) or self.refusal(attachment, "RouteTableForeign", foreign_tables)
+        if problem is None and not _was_checked_for_overlaps(attachment):
+            overlaps = cidr_overlaps.check_connection(self.objects, spec.vpc, table_keys, self.installation)
+            problem = self.refusal(attachment, "Overlapping", overlaps)
         await self.report(attachment, problem or ready(True, "ReconcileSucceeded"))
 
 
@@ -124,36 +133,40 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         match changed:
             case TransitGatewayAttachment():
-                yield from self._tables(changed)
+                yield from self._propagation_tables(changed)
                 yield from self.objects.referring(TransitGatewayRouteTable, changed)
             case TransitGateway():
                 yield from self.objects.referring(TransitGatewayRouteTable, changed)
             case Subnet():
                 vpc = Key("Vpc", changed.spec.vpc)
                 for attachment in self.objects.referring(TransitGatewayAttachment, vpc):
-                    yield from self._tables(attachment)
+                    yield from self._propagation_tables(attachment)
 
-    def _tables(self, attachment: TransitGatewayAttachment) -> Iterator[Key]:
+    def _propagation_tables(self, attachment: TransitGatewayAttachment) -> Iterator[Key]:
         return (Key("TransitGatewayRouteTable", name) for name in attachment.propagations)
 
     async def reconcile(self, table: TransitGatewayRouteTable) -> None:
+        """Give the table its id, and write its static and propagated routes into its status."""
         claim = await self.claim(table, generated_names.TRANSIT_TABLE_IDS, "status.tableID")
         table_id = claimed_id(claim)
 
         # Static routes always fit. The attachments share the remaining space, so that one Vpc with many
         # Subnets cannot displace the routes of the others.
-        wanted = [(each, self._subnets(each)) async for each in paced(self._propagating(table))]
-        counts = [len(subnets) for _, subnets in wanted]
-        shares = _shares(counts, MAX_RESOLVED_ROUTES - len(table.spec.routes))
+        subnets_by_attachment = [
+            (attachment, self._subnets_with_vni(attachment))
+            async for attachment in paced(self._propagating_attachments(table))
+        ]
+        subnet_counts = [len(subnets) for _, subnets in subnets_by_attachment]
+        shares = _fair_shares(subnet_counts, MAX_RESOLVED_ROUTES - len(table.spec.routes))
         propagated = (
-            _route(subnet.spec.cidr, attachment, "propagated", None)
-            for (attachment, subnets), share in zip(wanted, shares, strict=True)
+            _resolved_route(subnet.spec.cidr, attachment, "propagated", None)
+            for (attachment, subnets), share in zip(subnets_by_attachment, shares, strict=True)
             for subnet in subnets[:share]
         )
 
         # Of two routes to one destination the first counts, so a static route overrides a propagated one.
         routes: dict[IPv4Network, ResolvedTransitRoute] = {}
-        async for route in paced(chain(self._static(table), propagated)):
+        async for route in paced(chain(self._static_routes(table), propagated)):
             routes.setdefault(route.dst, route)
 
         if no_gateway := self.missing(Key("TransitGateway", table.spec.transit_gateway)):
@@ -163,60 +176,67 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         else:
             readiness = ready(True, "ReconcileSucceeded")
 
-        states = [readiness]
-        missing = sum(counts) - sum(shares)
-        if missing:
+        conditions = [readiness]
+        dropped_count = sum(subnet_counts) - sum(shares)
+        if dropped_count:
             text = (
-                f"{MAX_RESOLVED_ROUTES + missing} routes, allowed {MAX_RESOLVED_ROUTES}; the Vpcs with"
+                f"{MAX_RESOLVED_ROUTES + dropped_count} routes, allowed {MAX_RESOLVED_ROUTES}; the Vpcs with"
                 " the most Subnets lose those with the highest addresses: use several tables"
             )
-            states.append(condition(WITHIN_LIMITS, False, "TooManyRoutes", text))
-        await self.report(table, *states, table_id=table_id, routes=tuple(routes.values()))
+            conditions.append(condition(WITHIN_LIMITS, False, "TooManyRoutes", text))
+        await self.report(table, *conditions, table_id=table_id, routes=tuple(routes.values()))
 
-    def _static(self, table: TransitGatewayRouteTable) -> Iterator[ResolvedTransitRoute]:
+    def _static_routes(self, table: TransitGatewayRouteTable) -> Iterator[ResolvedTransitRoute]:
+        """Yield the routes of the table's spec. A route whose attachment is unusable is a blackhole."""
         for route in table.spec.routes:
             name = route.attachment
             problem: RouteProblem | None
             attachment = self.objects.get(TransitGatewayAttachment, name) if name else None
             if not name:
-                problem = REQUESTED
+                problem = REQUESTED_BLACKHOLE  # without an attachment, it is a blackhole on purpose
             elif attachment is None:
-                problem = not_found(Key("TransitGatewayAttachment", name))
+                problem = not_found_problem(Key("TransitGatewayAttachment", name))
             elif attachment.spec.transit_gateway != table.spec.transit_gateway:
                 cause = f"{attachment} connects to TransitGateway {attachment.spec.transit_gateway}"
                 problem = RouteProblem("TransitGatewayAttachmentForeign", f"{cause}: name another")
             else:
-                problem = not_ready(attachment)
-            yield _route(route.dst, attachment, "static", problem)
+                problem = not_ready_problem(attachment)
+            yield _resolved_route(route.dst, attachment, "static", problem)
 
-    def _propagating(self, table: TransitGatewayRouteTable) -> Iterator[TransitGatewayAttachment]:
+    def _propagating_attachments(self, table: TransitGatewayRouteTable) -> Iterator[TransitGatewayAttachment]:
+        """Yield the ready attachments that propagate their Vpc's Subnets into the table, sorted by name."""
         attachments = self.objects.referring(TransitGatewayAttachment, table)
-        for attachment in sorted(attachments, key=lambda a: a.name):
+        for attachment in sorted(attachments, key=lambda attachment: attachment.name):
             is_attached = attachment.spec.transit_gateway == table.spec.transit_gateway
-            if table.name in attachment.propagations and is_attached and not not_ready(attachment):
+            if table.name in attachment.propagations and is_attached and not not_ready_problem(attachment):
                 yield attachment
 
-    def _subnets(self, attachment: TransitGatewayAttachment) -> list[Subnet]:
+    def _subnets_with_vni(self, attachment: TransitGatewayAttachment) -> list[Subnet]:
+        """Return those Subnets of the attachment's Vpc that can be routed to, sorted by address."""
         subnets = self.objects.referring(Subnet, Key("Vpc", attachment.spec.vpc))
-        return by_address(subnet for subnet in subnets if subnet.status.vni)
+        return sorted_by_address(subnet for subnet in subnets if subnet.status.vni)
 
 
-def _shares(wanted: list[int], capacity: int) -> list[int]:
-    """Divide `capacity` among the amounts in `wanted` by max-min fairness, and return the shares in the same
+def _fair_shares(amounts: list[int], capacity: int) -> list[int]:
+    """Divide `capacity` among the amounts in `amounts` by max-min fairness, and return the shares in the same
     order. If they do not all fit, only the largest amounts are cut.
     """
-    shares = wanted.copy()
-    for served, position in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
-        shares[position] = min(wanted[position], capacity // (len(wanted) - served))
-        capacity -= shares[position]
+    # The smallest come first, so that what they leave of an equal share goes to the larger ones.
+    shares = amounts.copy()
+    smallest_first = sorted(range(len(amounts)), key=lambda index: amounts[index])
+    for served_count, index in enumerate(smallest_first):
+        equal_share = capacity // (len(amounts) - served_count)
+        shares[index] = min(amounts[index], equal_share)
+        capacity -= shares[index]
     return shares
 
 
-def _route(
+def _resolved_route(
     dst: IPv4Network,
     attachment: TransitGatewayAttachment | None,
     origin: Literal["static", "propagated"],
     problem: RouteProblem | None,
 ) -> ResolvedTransitRoute:
+    """Return an entry for the table's `status.routes`: Active, or a Blackhole if there is a `problem`."""
     target: dict[str, Any] = {"attachment": attachment.name, "vpc": attachment.spec.vpc} if attachment else {}
     return ResolvedTransitRoute(dst=dst, origin=origin, **target, **state_fields(problem))

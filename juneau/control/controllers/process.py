@@ -14,7 +14,7 @@ from aiohttp import web
 
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.resources import Resource
-from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap, check_settings, resources
+from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap, check_settings, initial_objects
 from juneau.control.controllers.leader_election import ElectionTimings, LeaderElection
 from juneau.control.controllers.manager import Manager
 from juneau.control.controllers.metrics import ControllerMetrics
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 LEASE: Final = "juneau-controller"
 _RETRY_S: Final = 2.0
 CONNECTIONS: Final = 256
-_BYTES: Final = 1 << 20
+_MAX_BUFFERED_BYTES: Final = 1 << 20
 """The most bytes that the connections to the port for probes and metrics may have buffered together."""
 _METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -58,8 +58,8 @@ async def run(
     store = ApiStore(connection, trim_pod=cached_objects.for_controller)
     async with store, _answering_probes(health_port, metrics):
 
-        async def work() -> None:
-            await _prepare(store, installation)
+        async def run_as_leader() -> None:
+            await _bootstrap_with_retries(store, installation)
             events = ConditionEventRecorder(connection, identity)
             pods_outside = PodsOutsideSubnet(connection, identity)
             metrics.add(pods_outside)
@@ -72,29 +72,29 @@ async def run(
                 manager = Manager(store, CONTROLLERS, installation, on_change)
                 metrics.lead(manager)
                 group.create_task(manager.run())
-                group.create_task(_keep_prepared(store, installation, manager.informer))
+                group.create_task(_keep_initial_objects(store, installation, manager.informer))
                 group.create_task(events.run())
                 if installation.restricts_placement and installation.deletes_pods_outside_subnet:
                     group.create_task(pods_outside.keep_deleting())
 
-        await LeaderElection(connection, namespace, LEASE, identity, timings).lead(work)
+        await LeaderElection(connection, namespace, LEASE, identity, timings).lead(run_as_leader)
 
 
 @asynccontextmanager
 async def _answering_probes(port: int, metrics: ControllerMetrics) -> AsyncIterator[None]:
     """Serve probes and metrics. A response shows that the loop runs, so a waiting replica is healthy too."""
 
-    async def healthy(_: web.Request) -> web.Response:
+    async def answer_probe(_: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
-    async def scraped(_: web.Request) -> web.Response:
+    async def answer_scrape(_: web.Request) -> web.Response:
         return web.Response(body=metrics.text(), headers={"Content-Type": _METRICS_TYPE})
 
-    quota = ConnectionQuota(CONNECTIONS, _BYTES, keep_alive=False)
+    quota = ConnectionQuota(CONNECTIONS, _MAX_BUFFERED_BYTES, keep_alive=False)
     listener = QuotaListener(lambda _: quota)
     app = web.Application(middlewares=[listener.middleware])
-    app.router.add_get("/metrics", scraped)
-    app.router.add_route("*", "/{path:.*}", healthy)
+    app.router.add_get("/metrics", answer_scrape)
+    app.router.add_route("*", "/{path:.*}", answer_probe)
     runner = web.AppRunner(app, access_log=None, **RUNNER_OPTIONS)
     await runner.setup()
     assert runner.server is not None
@@ -107,7 +107,7 @@ async def _answering_probes(port: int, metrics: ControllerMetrics) -> AsyncItera
         await runner.cleanup()
 
 
-async def _prepare(store: ApiStore, installation: Installation) -> None:
+async def _bootstrap_with_retries(store: ApiStore, installation: Installation) -> None:
     """Create Vpc `default` and the other initial objects, and retry until that succeeds. It needs the
     webhooks, which may start later.
     """
@@ -119,13 +119,13 @@ async def _prepare(store: ApiStore, installation: Installation) -> None:
             await asyncio.sleep(_RETRY_S)
 
 
-async def _keep_prepared(store: ApiStore, installation: Installation, informer: Informer) -> None:
+async def _keep_initial_objects(store: ApiStore, installation: Installation, informer: Informer) -> None:
     """Check every 2 seconds, until cancelled, whether an initial object such as Vpc `default` or a pool of
     ids is missing, and create it again. Users can delete a pool of ids while it is unused.
     """
-    keys = [each.key for each in resources(installation)]
+    keys = [resource.key for resource in initial_objects(installation)]
     await informer.wait_synced()
     while True:
         await asyncio.sleep(_RETRY_S)
         if any(informer.objects.at(key) is None for key in keys):
-            await _prepare(store, installation)
+            await _bootstrap_with_retries(store, installation)

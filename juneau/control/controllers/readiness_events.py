@@ -54,16 +54,22 @@ class ConditionEventRecorder:
         """
         if old is None or new is None or type(new) not in (*USER_KINDS, NetworkInterface):
             return
-        before = _ready(old)
-        after = _ready(new)
-        if after is None or (before and (before.status, before.reason) == (after.status, after.reason)):
+        before = _condition_to_report(old)
+        after = _condition_to_report(new)
+        if after is None or not _has_changed(before, after):
             return
-        _, first, _ = self._waiting.pop(new.metadata.uid, (new, before, after))
-        if isinstance(new, NetworkInterface) and first is None and after.status == "True":
-            return
-        self._waiting[new.metadata.uid] = new, first, after
+
+        # If an Event still waits for this object, one Event covers both changes.
+        uid = new.metadata.uid
+        if uid in self._waiting:
+            _, before, _ = self._waiting.pop(uid)
+        if isinstance(new, NetworkInterface) and before is None and after.status == "True":
+            return  # its Pod got an address at once
+
+        self._waiting[uid] = new, before, after
         if len(self._waiting) > _MAX_PENDING:
-            del self._waiting[next(iter(self._waiting))]
+            oldest_uid = next(iter(self._waiting))
+            del self._waiting[oldest_uid]
 
     async def run(self) -> None:
         """Write the Events until cancelled."""
@@ -72,36 +78,47 @@ class ConditionEventRecorder:
             waiting = self._waiting
             self._waiting = {}
             for resource, before, after in waiting.values():
-                if before is None or (before.status, before.reason) != (after.status, after.reason):
+                if _has_changed(before, after):  # it may have changed back since
                     await write_event(self._connection, resource, after, self._identity, uuid4().hex[:16])
 
 
-def _ready(resource: Resource) -> Condition | None:
+def _has_changed(before: Condition | None, after: Condition) -> bool:
+    """Return whether a condition is new, or has another status or reason. The message does not count."""
+    return before is None or (before.status, before.reason) != (after.status, after.reason)
+
+
+def _condition_to_report(resource: Resource) -> Condition | None:
     """Return the condition that an Event reports for an object, or None if it has none. That is Ready, unless
     a condition that warns takes its place, such as a False NamespaceAllowed or AddressesAvailable.
     """
     if isinstance(resource, Service):
-        return _of_service(resource)
+        return _service_condition_to_report(resource)
     status = getattr(resource, "status", None)
     if not isinstance(status, Status):
         return None
+
     warning = status.condition(NAMESPACE_ALLOWED) or status.condition(PODS_IN_RANGE)
     if warning and warning.status == "False":
         return warning
+
+    # These problems matter only once the object is ready. The last three exist only while they are False.
     if status.is_true("Ready"):
-        room = status.condition(ADDRESSES_AVAILABLE)
-        if room and room.status == "False":
-            return room
+        availability = status.condition(ADDRESSES_AVAILABLE)
+        if availability and availability.status == "False":
+            return availability
         for type_ in (CALLER_RANGE, SERVICES_CONFIGURED, ADDRESS_KEPT):
-            lesser = status.condition(type_)
-            if lesser:
-                return lesser
+            minor_problem = status.condition(type_)
+            if minor_problem:
+                return minor_problem
     return status.condition("Ready")
 
 
-def _of_service(service: Service) -> Condition | None:
-    found = service.problem or service.condition(CALLER_ADDRESSES) or service.condition(NODE_PORTS)
-    if found is None:
+def _service_condition_to_report(service: Service) -> Condition | None:
+    """Return the most important of juneau's conditions of a Service, as a Ready condition, or None."""
+    reported = service.problem or service.condition(CALLER_ADDRESSES) or service.condition(NODE_PORTS)
+    if reported is None:
         return None
-    state: Any = "True" if found.status == "True" else "False"
-    return Condition(type="Ready", status=state, reason=found.reason or "NotReady", message=found.message)
+    status: Any = "True" if reported.status == "True" else "False"
+    return Condition(
+        type="Ready", status=status, reason=reported.reason or "NotReady", message=reported.message
+    )

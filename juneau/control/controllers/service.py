@@ -30,7 +30,7 @@ from juneau.control.api.resources.core import CALLER_ADDRESSES, NODE_PORTS, SERV
 from juneau.control.controllers.base import WITHIN_LIMITS, Controller, condition, ready
 from juneau.model.cluster import DEFAULT_VPC
 
-_LEFT_OUT: Final = ("SubnetNotFound", "VpcNotFound", "NamespaceNotAllowed")
+_UNSERVED_REASONS: Final = ("SubnetNotFound", "VpcNotFound", "NamespaceNotAllowed")
 """The reasons of a Service's Ready condition which mean that nodes do not serve the Service at all."""
 _WITHOUT_WEBHOOKS: Final = ("kube-system", "juneau-system")
 """The namespaces whose Services never get the labels of a Vpc, because kube-proxy must go on serving them,
@@ -51,24 +51,38 @@ class ServiceController(Controller[Service]):
         yield from tenancy.services_affected_by(self.objects, changed, self.installation.tenancy)
 
     async def reconcile(self, service: Service) -> None:
-        placed = with_vpc(self.objects, service)
-        if placed is not service:
-            service = await self.store.annotate(placed)
+        """Add the Vpc annotation and labels that the webhook could not add, and report juneau's
+        conditions.
+        """
+        annotated = with_vpc(self.objects, service)
+        if annotated is not service:
+            service = await self.store.annotate(annotated)
             self.learn(service)
         labels = self._missing_labels(service)
         if labels:
             service = await self.store.label(service.with_metadata(labels=labels))
             self.learn(service)
-        problem = await self._problem(service)
-        wanted = {
+
+        # None means that the Service should not have that condition.
+        problem = await self._find_problem(service)
+        conditions_by_type = {
             SERVICE_READY: problem,
-            NODE_PORTS: self._node_ports(service, problem),
-            CALLER_ADDRESSES: self._caller_addresses(service),
+            NODE_PORTS: self._node_ports_condition(service, problem),
+            CALLER_ADDRESSES: self._caller_addresses_condition(service),
             ANNOTATION + WITHIN_LIMITS: self.above_limits(service),
         }
-        if all(_text(state) == _text(service.condition(type_)) for type_, state in wanted.items()):
+        is_up_to_date = all(
+            _reason_and_message(desired) == _reason_and_message(service.condition(type_))
+            for type_, desired in conditions_by_type.items()
+        )
+        if is_up_to_date:
             return
-        conditions = [_written(type_, state) for type_, state in wanted.items() if state is not None]
+
+        conditions = [
+            _as_core_condition(type_, desired)
+            for type_, desired in conditions_by_type.items()
+            if desired is not None
+        ]
         changed = service.model_copy(update={"status": ServiceStatus(conditions=conditions)})
         self.learn(await self.store.apply_status(changed, self.manager))
 
@@ -79,46 +93,54 @@ class ServiceController(Controller[Service]):
         """
         if service.vpc == DEFAULT_VPC or service.namespace in _WITHOUT_WEBHOOKS:
             return {}
-        wanted = mutate_service(self.objects, service, service, self.installation.tenancy).metadata.labels
-        return dict(wanted.items() - service.metadata.labels.items())
+        labels = mutate_service(self.objects, service, service, self.installation.tenancy).metadata.labels
+        return dict(labels.items() - service.metadata.labels.items())
 
-    async def _problem(self, service: Service) -> Condition | None:
+    async def _find_problem(self, service: Service) -> Condition | None:
+        """Return a False Ready condition with the Service's first problem, or None if it has none."""
         if service.awaited_subnet:
             return self.missing(Key("Subnet", service.awaited_subnet))
         missing = None if service.vpc == DEFAULT_VPC else self.missing(Key("Vpc", service.vpc))
         if missing:
             return missing
+
+        # Check one EndpointSlice at a time, so that other work can run in between. Without any, check once.
         slices = self.objects.referring(EndpointSlice, service)
-        async for part in paced([(each,) for each in slices] or [()]):
-            for reason, problem in unserved_service_reasons.find_problems(
-                self.objects, service, self.installation, part
-            ):
+        batches = [[endpoint_slice] for endpoint_slice in slices] or [[]]
+        async for batch in paced(batches):
+            problems = unserved_service_reasons.find_problems(self.objects, service, self.installation, batch)
+            for reason, problem in problems:
                 return ready(False, reason, problem.message)
         return None
 
-    def _caller_addresses(self, service: Service) -> Condition | None:
-        found = caller_addresses.why_without_effect(self.objects, service)
-        if found is None:
+    def _caller_addresses_condition(self, service: Service) -> Condition | None:
+        """Return a False condition if the Service asks for caller addresses in vain, and otherwise None."""
+        reason_and_problem = caller_addresses.why_without_effect(self.objects, service)
+        if reason_and_problem is None:
             return None
-        reason, problem = found
+        reason, problem = reason_and_problem
         return condition(CALLER_ADDRESSES, False, reason, problem.message)
 
-    def _node_ports(self, service: Service, problem: Condition | None) -> Condition | None:
+    def _node_ports_condition(self, service: Service, problem: Condition | None) -> Condition | None:
+        """Return the condition that says whether the node ports of a Vpc's Service are open, or None if it
+        has none. `problem` is the Service's False Ready condition, if any.
+        """
         if service.vpc == DEFAULT_VPC or not service.has_node_ports:
             return None
-        closed = node_port_and_ingress.why_node_ports_are_closed(self.objects, service)
-        if closed:
-            return condition(NODE_PORTS, False, "NodePortsNotAllowed", closed.message)
-        if problem is not None and problem.reason in _LEFT_OUT:
-            return problem
-        ignored = node_port_and_ingress.warn_of_ignored_fields(service, self.objects.get(Vpc, service.vpc))
-        return condition(NODE_PORTS, True, "Open", "; ".join(map(str, ignored)))
+        refusal = node_port_and_ingress.why_node_ports_are_closed(self.objects, service)
+        if refusal:
+            return condition(NODE_PORTS, False, "NodePortsNotAllowed", refusal.message)
+        if problem is not None and problem.reason in _UNSERVED_REASONS:
+            return problem  # nodes do not serve the Service at all
+        warnings = node_port_and_ingress.warn_of_ignored_fields(service, self.objects.get(Vpc, service.vpc))
+        return condition(NODE_PORTS, True, "Open", "; ".join(map(str, warnings)))
 
 
-def _text(state: Condition | CoreCondition | None) -> tuple[str, str] | None:
-    return (state.reason, state.message) if state else None
+def _reason_and_message(reported: Condition | CoreCondition | None) -> tuple[str, str] | None:
+    return (reported.reason, reported.message) if reported else None
 
 
-def _written(type_: str, state: Condition) -> CoreCondition:
-    ours = state.model_copy(update={"type": type_, "last_transition_time": now()})
-    return CoreCondition.model_validate(ours.model_dump(mode="json", by_alias=True))
+def _as_core_condition(type_: str, ours: Condition) -> CoreCondition:
+    """Convert one of our conditions to the class that a Service's status has, with the type `type_`."""
+    renamed = ours.model_copy(update={"type": type_, "last_transition_time": now()})
+    return CoreCondition.model_validate(renamed.model_dump(mode="json", by_alias=True))

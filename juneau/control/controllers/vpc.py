@@ -60,7 +60,7 @@ class VpcController(Controller[Vpc]):
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         match changed:
             case Vpc():
-                yield from self._after_provider(changed.name)
+                yield from self._on_provider_change(changed.name)
             case AllocationLease() if caller_ranges.is_lease(changed):
                 yield Key("Vpc", caller_ranges.vpc_name(changed))
             case Subnet():
@@ -74,7 +74,7 @@ class VpcController(Controller[Vpc]):
                 if vpc is not None and vpc.spec.endpoint_pool is None:
                     yield vpc
 
-    def _after_provider(self, name: str) -> Iterator[Vpc]:
+    def _on_provider_change(self, name: str) -> Iterator[Vpc]:
         """Note whether the Vpc `name` allows caller addresses. If it has just begun to, yield the Vpcs that
         now need a caller range.
         """
@@ -83,10 +83,11 @@ class VpcController(Controller[Vpc]):
             self._providers.discard(name)
         elif name not in self._providers:
             self._providers.add(name)
-            waiting = (each for each in self.objects.all(Vpc) if not each.status.caller_ranges)
-            yield from filter(self._needs_range, waiting)
+            without_range = (other for other in self.objects.all(Vpc) if not other.status.caller_ranges)
+            yield from filter(self._needs_caller_range, without_range)
 
     async def reconcile(self, vpc: Vpc) -> None:
+        """Give the Vpc its id, main RouteTable, endpoint pool and caller range, and report its status."""
         if vpc.name == DEFAULT_VPC:
             claim = None
             vpc_id = DEFAULT_VPC_ID
@@ -95,14 +96,14 @@ class VpcController(Controller[Vpc]):
             vpc_id = claimed_id(claim)
         table = await self._ensure_main_table(vpc)
         await self._ensure_endpoint_pool(vpc)
-        cidr = await self._ensure_caller_range(vpc)
+        caller_range = await self._ensure_caller_range(vpc)
 
         if not vpc_id:
             readiness = ready(False, "NotReady", pending(claim))
         elif problem := self._why_not_ready(vpc, table):
             readiness = problem
         else:
-            readiness = ready(True, "ReconcileSucceeded", self._too_many_nodes(vpc))
+            readiness = ready(True, "ReconcileSucceeded", self._snat_shortage_message(vpc))
 
         # `report` keeps a condition that it is not given, so remove those of features that are now off.
         new_conditions = [readiness]
@@ -119,20 +120,20 @@ class VpcController(Controller[Vpc]):
         await self.report(
             vpc,
             *new_conditions,
-            *self._range_conditions(vpc, cidr),
-            conditions=tuple(each for each in vpc.status.conditions if each.type not in obsolete_types),
+            *self._caller_range_conditions(vpc, caller_range),
+            conditions=tuple(old for old in vpc.status.conditions if old.type not in obsolete_types),
             addresses=addresses,
             vpc_id=vpc_id,
             main_route_table=table.name if table else "",
             restricted=tenancy.is_restricted(vpc, self.installation.tenancy),
-            caller_ranges=(cidr,) if cidr else (),
+            caller_ranges=(caller_range,) if caller_range else (),
         )
-        if cidr is not None:
-            await self.record(vpc.key, caller_ranges.annotation_value(vpc, cidr))
+        if caller_range is not None:
+            await self.record(vpc.key, caller_ranges.annotation_value(vpc, caller_range))
         if vpc.name != DEFAULT_VPC:  # it has no services, and a restore never creates it
             await self.annotate(vpc.key, storage_keys.annotation_of(vpc))
 
-    def _needs_range(self, vpc: Vpc) -> bool:
+    def _needs_caller_range(self, vpc: Vpc) -> bool:
         """Return whether the Vpc needs a caller range: it has `spec.service.consume` or an endpoint pool, and
         some other Vpc lets its Services use caller addresses. Vpc `default` and one that is being deleted
         need none.
@@ -149,17 +150,17 @@ class VpcController(Controller[Vpc]):
         A Vpc keeps its range, or gets its earlier one back if that is free, even if it needs none now.
         Otherwise it gets a new one, or None if it needs none or none is free.
         """
-        held = caller_ranges.lease_of(self.objects, vpc)
-        if held is not None:
-            return caller_ranges.range_in(held)
+        lease = caller_ranges.lease_of(self.objects, vpc)
+        if lease is not None:
+            return caller_ranges.range_in(lease)
         cidr = caller_ranges.earlier_range(vpc)
         if cidr is None or caller_ranges.lease_at(self.objects, cidr) is not None:
-            cidr = await self._free_range() if self._needs_range(vpc) else None
+            cidr = await self._find_free_range() if self._needs_caller_range(vpc) else None
         if cidr is not None:
             await self._create(caller_ranges.new_lease(vpc, cidr))
         return cidr
 
-    async def _free_range(self) -> IPv4Network | None:
+    async def _find_free_range(self) -> IPv4Network | None:
         """Return a caller range that was never used. It is chosen at random, because a restored backup does
         not know the ranges that were allocated later.
 
@@ -169,30 +170,37 @@ class VpcController(Controller[Vpc]):
         cidr = caller_ranges.find_never_used_range(self.objects, self.installation, secrets.randbits(32))
         if cidr is not None:
             return cidr
-        released = caller_ranges.find_longest_released_lease(self.objects, self.installation, now())
-        if released is None:
+        released_lease = caller_ranges.find_longest_released_lease(self.objects, self.installation, now())
+        if released_lease is None:
             return None
-        await self.disown(released)
-        return caller_ranges.range_in(released)
+        await self.disown(released_lease)
+        return caller_ranges.range_in(released_lease)
 
-    def _range_conditions(self, vpc: Vpc, cidr: IPv4Network | None) -> Iterator[Condition]:
-        if cidr is None and self._needs_range(vpc):
+    def _caller_range_conditions(self, vpc: Vpc, cidr: IPv4Network | None) -> Iterator[Condition]:
+        """Yield a False condition if the Vpc needs a caller range and `cidr` is None, and another if its
+        range has ever changed.
+        """
+        if cidr is None and self._needs_caller_range(vpc):
             self.again_after(vpc.key, _RETRY_S)
             text = (
                 f"all ranges of {self.installation.caller_pool} are in use, or were until less than a day"
                 " ago, so Pods cannot call Services with caller addresses: enlarge the chart's callerPool"
             )
             yield condition(CALLER_RANGE, False, "Exhausted", text)
-        earlier = caller_ranges.earlier_range(vpc)
-        if earlier not in (None, cidr):
-            text = f"the caller range was {earlier}, which another Vpc has had since: update your backends"
+
+        earlier_range = caller_ranges.earlier_range(vpc)
+        if earlier_range not in (None, cidr):
+            text = (
+                f"the caller range was {earlier_range}, which another Vpc has had since: update your backends"
+            )
             yield condition(ADDRESS_KEPT, False, "AddressChanged", text)
             return
-        moved = vpc.status.condition(ADDRESS_KEPT)
-        if moved:
-            yield moved
+        earlier_change = vpc.status.condition(ADDRESS_KEPT)
+        if earlier_change:  # `report` would remove this condition unless it is passed again
+            yield earlier_change
 
     def _api_server_condition(self, vpc: Vpc) -> Condition:
+        """Return the condition that says whether the Vpc's Pods can call the Kubernetes API server."""
         conflict = vpc_api_server_address.find_api_server_conflict(self.objects, vpc, self.installation)
         if conflict:
             return condition(_API_SERVER, False, "AddressInUse", conflict.message)
@@ -203,56 +211,71 @@ class VpcController(Controller[Vpc]):
         return condition(_API_SERVER, True, "Routed", f"Pods call it at {service.spec.cluster_ip}")
 
     async def _ensure_main_table(self, vpc: Vpc) -> RouteTable | None:
-        found = self.objects.get(RouteTable, vpc.name)
-        if found is not None and found.spec.vpc != vpc.name:
+        """Create the Vpc's main RouteTable, and return it. Return None if another table has its name."""
+        existing = self.objects.get(RouteTable, vpc.name)
+        if existing is not None and existing.spec.vpc != vpc.name:
             return None
         spec = RouteTableSpec(vpc=vpc.name)  # the routes are the user's
         return await self.own(vpc, RouteTable(metadata=ObjectMeta(name=vpc.name), spec=spec))
 
     async def _ensure_endpoint_pool(self, vpc: Vpc) -> None:
+        """Create or update the AllocationPool for the Vpc's `endpointPool`. If the Vpc no longer has that
+        field, delete the pool once nothing uses it.
+        """
         name = generated_names.endpoint_pool(vpc.name)
-        pool = vpc.spec.endpoint_pool
-        if pool is not None:
-            spec = AllocationPoolSpec(type="ip", ip=endpoint_range(pool.cidrs))
+        pool_settings = vpc.spec.endpoint_pool
+        if pool_settings is not None:
+            spec = AllocationPoolSpec(type="ip", ip=endpoint_range(pool_settings.cidrs))
             await self.own(vpc, AllocationPool(metadata=ObjectMeta(name=name), spec=spec))
             return
-        old = self.objects.get(AllocationPool, name)
-        if old is not None and not any(blocking_users(self.objects, old)):
-            await self.disown(old)
+        old_pool = self.objects.get(AllocationPool, name)
+        if old_pool is not None and not any(blocking_users(self.objects, old_pool)):
+            await self.disown(old_pool)
 
-    def _too_many_nodes(self, vpc: Vpc) -> str:
+    def _snat_shortage_message(self, vpc: Vpc) -> str:
         """Return a message if the Vpc's natSourceSubnet is too small to give each node a SNAT address, and
         otherwise "".
         """
-        source = vpc.spec.nat_source_subnet
-        pool = self.objects.get(AllocationPool, generated_names.subnet_pool(source)) if source else None
-        nodes = self.objects.count_referring(ServiceNATAttachment, vpc)
+        subnet_name = vpc.spec.nat_source_subnet
+        pool = (
+            self.objects.get(AllocationPool, generated_names.subnet_pool(subnet_name))
+            if subnet_name
+            else None
+        )
+        node_count = self.objects.count_referring(ServiceNATAttachment, vpc)
         if pool is None or vpc.name == DEFAULT_VPC:
             return ""
         capacity = PoolValues(pool.spec).capacity
-        if nodes <= capacity:
+        if node_count <= capacity:
             return ""
         return (
-            f"Subnet {source} has {capacity} addresses for {nodes} nodes, so some nodes cannot call its "
-            "Services for other Vpcs: name a larger Subnet in spec.service.provider.natSourceSubnet"
+            f"Subnet {subnet_name} has {capacity} addresses for {node_count} nodes, so some nodes cannot "
+            "call its Services for other Vpcs: name a larger Subnet in spec.service.provider.natSourceSubnet"
         )
 
     def _why_not_ready(self, vpc: Vpc, table: RouteTable | None) -> Condition | None:
-        if table is None:
-            other = self.objects.get(RouteTable, vpc.name)
-            owner = f"Vpc {other.spec.vpc}" if other and other.spec.vpc != vpc.name else "an earlier Vpc"
+        """Return a False Ready condition if the Vpc's main `table` or its natSourceSubnet is unusable, or
+        None.
+        """
+        if table is None:  # another table has the name that the main table needs
+            other_table = self.objects.get(RouteTable, vpc.name)
+            if other_table and other_table.spec.vpc != vpc.name:
+                owner = f"Vpc {other_table.spec.vpc}"
+            else:
+                owner = "an earlier Vpc"
             hint = "delete it, because the main table needs this name"
             return ready(False, "MainRouteTableMissing", f"RouteTable {vpc.name} belongs to {owner}: {hint}")
         if not table.status.is_true("Ready"):
             text = f"RouteTable {vpc.name} is not ready: see its conditions"
             return ready(False, "MainRouteTableNotReady", text)
-        source = vpc.spec.nat_source_subnet
-        subnet = self.objects.get(Subnet, source) if source else None
-        if source and subnet is None:
+
+        subnet_name = vpc.spec.nat_source_subnet
+        subnet = self.objects.get(Subnet, subnet_name) if subnet_name else None
+        if subnet_name and subnet is None:
             hint = "create it, or name another in spec.service.provider.natSourceSubnet"
-            return ready(False, "ProviderSubnetMissing", f"Subnet {source} does not exist: {hint}")
+            return ready(False, "ProviderSubnetMissing", f"Subnet {subnet_name} does not exist: {hint}")
         if subnet is not None and subnet.spec.vpc != vpc.name:
             hint = f"name a Subnet of Vpc {vpc.name} in spec.service.provider.natSourceSubnet"
-            text = f"Subnet {source} is in Vpc {subnet.spec.vpc}: {hint}"
+            text = f"Subnet {subnet_name} is in Vpc {subnet.spec.vpc}: {hint}"
             return ready(False, "ProviderSubnetForeign", text)
         return None

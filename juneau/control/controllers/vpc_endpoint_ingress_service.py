@@ -64,17 +64,17 @@ class Backends:
             self.other_ports |= ports
 
 
-def served_ports(service: Service, found: EndpointSlice | None = None) -> PortNames:
-    """Return the names and protocols of a Service's TCP and UDP ports. If the EndpointSlice `found` is given,
+def served_ports(service: Service, endpoint_slice: EndpointSlice | None = None) -> PortNames:
+    """Return the names and protocols of a Service's TCP and UDP ports. If `endpoint_slice` is given,
     return only those that it lists.
     """
-    names = frozenset((port.name, port.protocol) for port in _carried(service))
-    if found is None:
+    names = frozenset((port.name, port.protocol) for port in _carried_ports(service))
+    if endpoint_slice is None:
         return names
-    return names & {(port.name, port.protocol) for port in found.ports or () if port.port}
+    return names & {(port.name, port.protocol) for port in endpoint_slice.ports or () if port.port}
 
 
-def objects(
+def build_service_and_slices(
     endpoint: VpcEndpoint, service: Service, address: str, backends: Backends
 ) -> tuple[Service, list[EndpointSlice]]:
     """Return the ingress Service and its EndpointSlices: as in Kubernetes, one for each set of ports.
@@ -86,67 +86,81 @@ def objects(
     metadata = ObjectMeta(
         name=key.name, namespace=key.namespace, owner_references=(endpoint.owner_reference(),)
     )
-    every_port = _ports(service)
+    all_ports = _port_fields(service)
     labels = {SERVICE_NAME_LABEL: key.name, _MANAGED_BY: GROUP}
+
     slices = []
-    for names, listed in _endpoints(endpoint, address, backends, served_ports(service)).items():
-        ports = [port for port in every_port if (port["name"], port["protocol"]) in names]
+    for port_names, entries in _endpoints_by_ports(
+        endpoint, address, backends, served_ports(service)
+    ).items():
+        ports = [port for port in all_ports if (port["name"], port["protocol"]) in port_names]
         # The name has a hash of the ports, so the new slice is created before the old one is deleted.
         digest = blake2b(repr((endpoint.metadata.uid, address, ports)).encode(), digest_size=4).hexdigest()
-        found = EndpointSlice(
+        endpoint_slice = EndpointSlice(
             metadata=metadata.model_copy(update={"name": f"{key.name}-{digest}", "labels": labels}),
             address_type="IPv4",
-            endpoints=listed,
+            endpoints=entries,
             ports=[EndpointPort.model_validate(port) for port in ports],
         )
-        slices.append(found)
-    spec = ServiceSpec(cluster_ip="None", ports=[ServicePort.model_validate(port) for port in every_port])
-    in_vpc = metadata.model_copy(update={"annotations": {f"{ANNOTATION}vpc": service.vpc}})
-    return Service(metadata=in_vpc, spec=spec), slices
+        slices.append(endpoint_slice)
+
+    spec = ServiceSpec(cluster_ip="None", ports=[ServicePort.model_validate(port) for port in all_ports])
+    service_metadata = metadata.model_copy(update={"annotations": {f"{ANNOTATION}vpc": service.vpc}})
+    return Service(metadata=service_metadata, spec=spec), slices
 
 
-def _endpoints(
-    endpoint: VpcEndpoint, address: str, backends: Backends, every_port: PortNames
+def _endpoints_by_ports(
+    endpoint: VpcEndpoint, address: str, backends: Backends, all_ports: PortNames
 ) -> dict[PortNames, list[Endpoint]]:
     """Return the entries of the EndpointSlices, by the set of ports that they serve: the Pods' own addresses,
-    and the VpcEndpoint's `address` for the ports that those do not cover. The key `every_port` always exists,
+    and the VpcEndpoint's `address` for the ports that those do not cover. The key `all_ports` always exists,
     even if its list is empty.
     """
-    found: dict[PortNames, list[Endpoint]] = {every_port: []}
-    covered: set[tuple[str, str]] = set()
-    for each in endpoint.status.pod_addresses:
-        if each.freed_at is None:
-            backend = backends.pods[each.pod]
-            ports = backends.pod_ports[each.pod]
-            pod = TargetReference(kind="Pod", namespace=endpoint.spec.service.namespace, name=each.pod)
-            node: dict[str, Any] = {"node_name": backend.node_name} if backend.node_name else {}
-            listed = Endpoint(addresses=[each.address], conditions=backend.conditions, target_ref=pod, **node)
-            found.setdefault(ports, []).append(listed)
+    entries_by_ports: dict[PortNames, list[Endpoint]] = {all_ports: []}
+    covered_ports: set[tuple[str, str]] = set()
+    for pod_address in endpoint.status.pod_addresses:
+        if pod_address.freed_at is None:
+            backend = backends.pods[pod_address.pod]
+            ports = backends.pod_ports[pod_address.pod]
+            pod = TargetReference(kind="Pod", namespace=endpoint.spec.service.namespace, name=pod_address.pod)
+            node_field: dict[str, Any] = {"node_name": backend.node_name} if backend.node_name else {}
+            entry = Endpoint(
+                addresses=[pod_address.address], conditions=backend.conditions, target_ref=pod, **node_field
+            )
+            entries_by_ports.setdefault(ports, []).append(entry)
             if backend.is_ready:
-                covered.update(ports)
+                covered_ports.update(ports)
+
     if endpoint.spec.max_pod_addresses:
-        # After a rollout, all addresses may be waiting. The Ingress must not fail for ten minutes.
-        ready = (backends.pod_ports[name] for name, backend in backends.pods.items() if backend.is_ready)
-        shared_ports = backends.other_ports | (frozenset().union(*ready) - covered)
+        # After a rollout, all addresses may be in their reuse delay. The Ingress must not fail for those ten
+        # minutes, so the endpoint's own address serves the ports that no ready Pod's address covers.
+        ready_pod_ports = (
+            backends.pod_ports[name] for name, backend in backends.pods.items() if backend.is_ready
+        )
+        shared_ports = backends.other_ports | (frozenset().union(*ready_pod_ports) - covered_ports)
     else:
-        shared_ports = every_port if backends.ports is None else backends.ports
+        shared_ports = all_ports if backends.ports is None else backends.ports
     if shared_ports:
-        shared = Endpoint(addresses=[address], conditions=EndpointConditions(ready=True))
-        found.setdefault(shared_ports, []).append(shared)
-    return found
+        shared_entry = Endpoint(addresses=[address], conditions=EndpointConditions(ready=True))
+        entries_by_ports.setdefault(shared_ports, []).append(shared_entry)
+    return entries_by_ports
 
 
-def restored(known: Objects, wanted: Service) -> Iterator[Service | EndpointSlice]:
-    """Yield the copies of `wanted` and its EndpointSlices that a restore has created without an owner."""
-    found = known.get(Service, wanted.name, wanted.namespace)
-    if found is not None and not found.owners and content(found) == content(wanted):
-        yield found
-    for each in known.referring(EndpointSlice, wanted):
-        if not each.owners and each.metadata.labels.get(_MANAGED_BY) == GROUP:
-            yield each
+def find_restored_copies(objects: Objects, desired: Service) -> Iterator[Service | EndpointSlice]:
+    """Yield the copies of `desired` and its EndpointSlices that a restore has created without an owner."""
+    service = objects.get(Service, desired.name, desired.namespace)
+    if (
+        service is not None
+        and not service.owners
+        and immutable_content(service) == immutable_content(desired)
+    ):
+        yield service
+    for endpoint_slice in objects.referring(EndpointSlice, desired):
+        if not endpoint_slice.owners and endpoint_slice.metadata.labels.get(_MANAGED_BY) == GROUP:
+            yield endpoint_slice
 
 
-def content(resource: Resource) -> object:
+def immutable_content(resource: Resource) -> object:
     """Return a value by which an existing ingress Service or EndpointSlice is compared with the wanted one.
     If the values differ, the object must be replaced.
 
@@ -154,29 +168,35 @@ def content(resource: Resource) -> object:
     """
     match resource:
         case Service(spec=spec):
-            return resource.key, resource.vpc, spec.cluster_ip, spec.selector, _ports(resource)
+            return resource.key, resource.vpc, spec.cluster_ip, spec.selector, _port_fields(resource)
         case EndpointSlice():
-            ports = [(each.name, each.port, each.protocol) for each in resource.ports or ()]
+            ports = [(port.name, port.port, port.protocol) for port in resource.ports or ()]
             return resource.key, resource.service, resource.metadata.labels.get(_MANAGED_BY), ports
     return None
 
 
-def targets(found: EndpointSlice) -> object:
+def comparable_endpoints(endpoint_slice: EndpointSlice) -> object:
     """Return a value by which the endpoints of an existing EndpointSlice are compared with the wanted ones:
     their addresses, conditions, Pods and nodes.
     """
     return [
-        (each.addresses, dict(each.conditions), each.target_ref and dict(each.target_ref), each.node_name)
-        for each in found.endpoints or ()
+        (
+            entry.addresses,
+            dict(entry.conditions),
+            entry.target_ref and dict(entry.target_ref),
+            entry.node_name,
+        )
+        for entry in endpoint_slice.endpoints or ()
     ]
 
 
-def _ports(service: Service) -> list[dict[str, object]]:
+def _port_fields(service: Service) -> list[dict[str, object]]:
+    """Return the fields of a Service's TCP and UDP ports that the ingress Service and its slices copy."""
     return [
         port.model_dump(include={"name", "port", "protocol", "app_protocol"}, exclude_none=True)
-        for port in _carried(service)
+        for port in _carried_ports(service)
     ]
 
 
-def _carried(service: Service) -> list[ServicePort]:
+def _carried_ports(service: Service) -> list[ServicePort]:
     return [port for port in service.spec.ports if policy.is_carried(port.protocol)]

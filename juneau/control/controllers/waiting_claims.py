@@ -38,6 +38,7 @@ class WaitingClaims:
             self._by_pool.setdefault(pool, {}).setdefault(value, OrderedDict())[claim] = None
 
     def remove(self, claim: Key) -> None:
+        """Take a claim off the waiting lists of all its pools. Do nothing if it does not wait."""
         for pool, value in self._by_claim.pop(claim, {}).items():
             by_value = self._by_pool[pool]
             del by_value[value][claim]
