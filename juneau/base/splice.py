@@ -9,15 +9,18 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias, cast
+from typing import Final, TypeAlias, cast
 
 End: TypeAlias = socket.socket | Callable[[Callable[[], asyncio.Protocol]], Awaitable[object]]
 """One end of a splice: a connected kernel socket, or an async function that takes an asyncio protocol factory
 and opens a connection with it.
 """
+_BYTES_ACKED: Final = slice(120, 128)
+"""The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
 
 
 async def splice(first: End, second: End) -> None:
@@ -159,3 +162,12 @@ class Side(asyncio.Protocol):
 def reset_on_close(sock: socket.socket, is_on: bool) -> None:
     with suppress(OSError):  # macOS refuses options once both directions are shut down
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_on, 0))
+
+
+def acknowledged_bytes(sock: socket.socket) -> int:
+    """Return how many bytes the peer of a kernel's TCP socket has acknowledged, or 0 if that is unknown."""
+    if sys.platform == "linux":
+        with suppress(OSError, ValueError):  # it is closed, or no TCP socket
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+            return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+    return 0

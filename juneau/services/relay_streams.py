@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from juneau.base.asyncio_helpers import is_uvloop_tls, keep_tls_data_until_read
-from juneau.base.splice import Side, Splice, reset_on_close
+from juneau.base.splice import Side, Splice, acknowledged_bytes, reset_on_close
 from juneau.netstack.aio.asyncio_internals import (
+    are_of_different_connections,
+    is_tls_blocked,
     is_writing_paused,
     plain_transport,
     take_unread,
     transport_paused_by,
 )
+from juneau.services.tcp_handler_runner import Connection
 
 Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -51,6 +55,8 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
     If one connection breaks, the other is reset, so that its peer does not take a part of the data for the
     whole. The result then has the error, which is not raised. If the call is cancelled, both are reset. If
     the process dies, the upstream server gets a reset too.
+
+    Raise ValueError if a reader and a writer belong to different connections.
     """
     if _transport_of("client", client) is _transport_of("upstream", upstream):
         raise ValueError("relay: client and upstream are the same connection")
@@ -59,12 +65,14 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
     sides = _StreamSide(splice, *client), _StreamSide(splice, *upstream)
     try:
         splice.join(*sides)
+        sides[0].count_as_activity(sides[1].progress)
         for side in sides:
             side.pass_on_earlier_data()
         for side in sides:
             side.pass_on_earlier_end()
         await splice.ended.wait()
     finally:
+        sides[0].count_as_activity(None)
         for unfinished in list(splice.sides):
             _reset(unfinished.transport)
     return Relayed(sides[0].forwarded_bytes, sides[1].forwarded_bytes, splice.error)
@@ -72,7 +80,12 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
 
 def _transport_of(argument: str, streams: object) -> asyncio.BaseTransport:
     match streams:
-        case asyncio.StreamReader(), asyncio.StreamWriter() as writer:
+        case asyncio.StreamReader() as reader, asyncio.StreamWriter() as writer:
+            if are_of_different_connections(reader, writer):
+                raise ValueError(
+                    f"relay: the reader and the writer of {argument} belong to different connections"
+                    " (each argument is one connection, not one direction)"
+                )
             return writer.transport
     raise TypeError(f"relay: {argument} is {streams!r:.80}, allowed a pair of streams: (reader, writer)")
 
@@ -99,6 +112,23 @@ class _StreamSide(Side):
             keep_tls_data_until_read(self.transport)
             if self.sock is not None:
                 reset_on_close(self.sock, True)  # also if this process dies: FIN would hide a cut upload
+
+    def count_as_activity(self, progress: Callable[[], int] | None) -> None:
+        """Keep `TcpLimits.idle_s` from ending this side's connection while `progress()` changes.
+
+        While a slow server takes what waits in the buffers, no byte moves on the client's connection.
+        """
+        if isinstance(self._replaced, Connection):
+            self._replaced.upstream_progress = progress
+
+    def progress(self) -> int:
+        """Return a number that changes whenever this side's peer takes data."""
+        plain = plain_transport(self.transport)
+        if plain is None:
+            return 0
+        if self.sock is not None:
+            return acknowledged_bytes(self.sock)
+        return int(plain.get_extra_info("tcp_progress", 0))
 
     def pass_on_earlier_data(self) -> None:
         """Forward what the reader holds, and go on reading unless the other side has no room."""
@@ -136,11 +166,20 @@ class _StreamSide(Side):
     def eof_received(self) -> bool:
         if self.sock is not None and not self._can_half_close():
             reset_on_close(self.sock, False)  # TLS closes the connection now, and its peer has ended in order
-        return super().eof_received()
+        keeps_open = super().eof_received()
+
+        # A peer that has reset its connection after its FIN takes no answer, so do not wait for one.
+        error = self.transport.get_extra_info("tcp_error") if keeps_open else None
+        if error is not None:
+            self._splice.error = self._splice.error or error
+            self.transport.abort()
+        return keeps_open
 
     def connection_lost(self, exc: BaseException | None) -> None:
         error = exc
-        if exc is None and not self.at_eof:
+        if isinstance(exc, ConnectionError) and self._has_completed_tls():
+            error = None  # many peers close without reading our close_notify, and their kernel resets then
+        elif exc is None and not self.at_eof:
             if is_uvloop_tls(self.transport):
                 super().eof_received()  # unlike asyncio, uvloop does not report a FIN without close_notify
             elif self.other is not None and not self.other.at_eof:
@@ -149,6 +188,16 @@ class _StreamSide(Side):
         super().connection_lost(error)
         if self._replaced is not None:
             self._replaced.connection_lost(exc)  # type: ignore[arg-type]
+
+    def _has_completed_tls(self) -> bool:
+        """Return whether this side has TLS, which one of the two peers has ended in order, and whether all
+        data for this side's peer was handed to TCP.
+        """
+        assert self.other is not None
+        if self._can_half_close() or is_tls_blocked(self.transport):
+            return False
+        was_closed_by_us = self.other.at_eof and self._replaced is not None
+        return self.at_eof or was_closed_by_us
 
 
 def _kernel_socket(transport: asyncio.BaseTransport) -> Any:

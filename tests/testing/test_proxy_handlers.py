@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import UTC, datetime
 
 import pytest
 
@@ -229,3 +230,81 @@ def test_idle_s_resets_both_sides_of_a_relay_but_only_without_data():
         assert net.metrics.total("tcp.idle") == 1
     assert len(ends) == 2
     assert all(38 <= seconds <= 40 for seconds in ends)  # 30 s with data, and up to a quarter more than 8 s
+
+
+def test_relay_closes_the_upstream_connection_of_a_client_that_has_left():
+    async def greet_and_relay(reader, writer):
+        await asyncio.sleep(1)
+        writer.write(b"hello")  # the client's host answers with a reset
+        await asyncio.sleep(1)
+        streams = await asyncio.open_connection("upstream.example", 80)
+        results.append(await relay((reader, writer), streams))
+        results.append(streams[1].is_closing())
+
+    async def stay_after_eof(reader, writer):
+        with closing(writer):
+            results.append(await reader.read())
+            await asyncio.sleep(1000)
+
+    async def client():
+        _, writer = await asyncio.open_connection("shop", 7000)
+        writer.write(b"request")
+        writer.close()
+        await asyncio.sleep(5)
+
+    results = []
+    with ServiceNetwork(service(greet_and_relay)) as net:
+        upstream(net, stay_after_eof)
+        net.run(client(), on=net.pod("blue"))
+    relayed, is_closed, request = sorted(results, key=lambda each: isinstance(each, bytes))
+    assert isinstance(relayed.error, ConnectionError)
+    assert (is_closed, request) == (True, b"request")
+
+
+@pytest.mark.parametrize("is_upload", [False, True])
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("stalls", [False, True])
+def test_relay_waits_for_a_slow_reader_until_it_makes_no_progress(tmp_path, is_upload, has_tls, stalls):
+    """The reader takes 400 s, which is far more than `idle_s`, and than the 30 s of a TLS shutdown."""
+    for_server, for_client = tls_contexts(tmp_path, "shop") if has_tls else (None, None)
+    name = "shop" if has_tls else None
+    data = bytes(4_000_000)
+    received, ended = bytearray(), []
+
+    async def send(_, writer):
+        writer.write(data)
+        writer.close()
+
+    async def receive(reader, writer):
+        with closing(writer), suppress(ConnectionError):
+            while not (stalls and received) and (piece := await reader.read(10_000)):
+                received.extend(piece)
+                await asyncio.sleep(len(piece) / 10_000)
+            await asyncio.sleep(1000 if stalls else 0)
+
+    async def proxy(reader, writer):
+        if has_tls:
+            await writer.start_tls(for_server)
+        streams = await asyncio.open_connection("upstream.example", 80, ssl=for_client, server_hostname=name)
+        try:
+            await relay((reader, writer), streams)
+        finally:
+            ended.append(True)
+
+    async def serve():
+        await asyncio.start_server(receive if is_upload else send, port=80, ssl=for_server)
+
+    async def client():
+        streams = await asyncio.open_connection("shop", 7000, ssl=for_client)
+        talking = asyncio.create_task((send if is_upload else receive)(*streams))
+        await asyncio.sleep(600)
+        talking.cancel()
+
+    with ServiceNetwork(service(proxy, tcp_limits=TcpLimits(idle_s=60)), date=datetime.now(UTC)) as net:
+        net.host("upstream.example", boot=serve)
+        net.run(client(), on=net.pod("blue"), timeout=1000)
+        assert ended
+        if stalls:
+            assert net.metrics.total("tcp.idle") == 1
+        else:
+            assert len(received) == len(data)

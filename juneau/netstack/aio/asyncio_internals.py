@@ -110,6 +110,14 @@ def has_sent_close_notify(protocol: asyncio.BaseProtocol | None) -> bool:
     return cast(TlsInternals, protocol)._state is sslproto.SSLProtocolState.SHUTDOWN
 
 
+def is_tls_blocked(transport: asyncio.BaseTransport) -> bool:
+    """Return whether the transport below a TLS transport of asyncio has a full write buffer, or had one when
+    its connection was lost.
+    """
+    protocol: TlsInternals | None = getattr(transport, "_ssl_protocol", None)
+    return protocol is not None and protocol._ssl_writing_paused
+
+
 # Sending files
 
 
@@ -165,6 +173,13 @@ def transport_paused_by(reader: asyncio.StreamReader) -> asyncio.Transport | Non
     """
     internals = cast(ReaderInternals, reader)
     return internals._transport if internals._paused else None
+
+
+def are_of_different_connections(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+    """Return False also if that is unknown, because the program has made one of the two by itself."""
+    own_reader = cast(WriterInternals, writer)._reader
+    transport = cast(ReaderInternals, reader)._transport
+    return own_reader not in (None, reader) and transport not in (None, writer.transport)
 
 
 def read_limit(reader: asyncio.StreamReader) -> int:

@@ -4,12 +4,14 @@ import asyncio
 import os
 import socket
 import struct
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
 import pytest
 
+from juneau.base.asyncio_helpers import until
 from juneau.services import Relayed, relay
 from tests.netstack.aio.aio_backends import JuneauBackend, KernelBackend, addr_of
 
@@ -187,6 +189,31 @@ async def test_a_reset_is_passed_on_with_tls(connect, tls_sides):
     assert isinstance((await relaying).error, ConnectionResetError)
 
 
+@pytest.mark.parametrize("connect", ["stack-kernel"], indirect=True)
+@pytest.mark.parametrize("size", [10, 20_000_000], ids=["after all data", "with data left"])
+async def test_a_tls_server_that_resets_instead_of_sending_close_notify(connect, tls, size):
+    def serve():
+        with tls.server.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.recv(10)
+            has_closed.wait(60)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    has_closed = threading.Event()
+    proxy = await connect()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        serving = asyncio.create_task(asyncio.to_thread(serve))
+        address = listener.getsockname()
+        upstream = await asyncio.open_connection(*address, ssl=tls.client, server_hostname="service.test")
+    relaying = asyncio.create_task(relay(proxy.of_client, upstream))
+    proxy.client.writer.write(bytes(size))
+    proxy.client.writer.write_eof()
+    await until(lambda: upstream[1].is_closing() or not proxy.of_client.writer.transport.is_reading())
+    has_closed.set()
+    await serving
+
+    assert ((await relaying).error is None) == (size == 10)
+
+
 @pytest.mark.parametrize("tls_sides", TLS_SIDES, ids=str)
 async def test_a_cancellation_resets_both(connect, tls_sides):
     proxy = await connect(tls_sides)
@@ -283,6 +310,12 @@ async def test_wrong_arguments_are_named_and_change_nothing(connect):
         await relay(proxy.of_client, proxy.of_upstream[::-1])
     with pytest.raises(ValueError, match="the same connection"):
         await relay(proxy.of_client, proxy.of_client)
+    up = proxy.of_client.reader, proxy.of_upstream.writer
+    down = proxy.of_upstream.reader, proxy.of_client.writer
+    with pytest.raises(
+        ValueError, match="the reader and the writer of client belong to different connections"
+    ):
+        await relay(up, down)
 
     proxy.client.writer.write(b"still open\n")
     assert await proxy.of_client.reader.readline() == b"still open\n"
