@@ -14,6 +14,7 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 from juneau.lab.network import namespaces
+from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
 from juneau.node.linux.netns import run_inside
 from tests.lab.isolated_host import isolated_host
@@ -70,7 +71,7 @@ class RealWorker:
         return self.lab.in_pod(POD, *command, **options)
 
     def address_of(self, name):
-        """Return the address that the Pod's DNS has for a service's name or alias."""
+        """Return the address that the Pod's DNS has for a name, such as `SERVICE.juneau` or an alias."""
         return self.lab.ok_in_pod(POD, "getent", "ahostsv4", name).split()[0]
 
 
@@ -99,6 +100,17 @@ def real_worker(folder, *options, settings=None, env=None):
         """)
 
         lab.up(manifests, *options)
+
+        # The link above is for the built-in services. Workers would reach it through slirp4netns, which turns
+        # a reset into an ordinary end. So they get a link of their own.
+        node = node_netns(lab.settings.name)
+        lab.shell(f"""
+            ip -n {node} link add out up type veth peer name from-node netns {outside}
+            ip -n {node} address add 11.3.0.1/24 dev out
+            ip -n {outside} address add 11.3.0.2/24 dev from-node
+            ip -n {outside} link set from-node up
+            ip -n {node} route add {UPSTREAM} via 11.3.0.2
+        """)
         yield RealWorker(lab, outside)
 
 
