@@ -92,6 +92,28 @@ def test_large_bodies_pass_unchanged(user, cwd):
     assert (cwd / "got").read_bytes() == (cwd / "sent").read_bytes()
 
 
+def test_clients_that_leave_at_any_point_disturb_no_other(user):
+    client = r"""import concurrent.futures, socket, ssl, struct
+context = ssl.create_default_context()
+request = b"POST /mirror HTTP/1.1\r\nHost: api.example.com\r\nConnection: close\r\n"
+request += b"Content-Length: 500000\r\n\r\n" + bytes(500_000)
+
+def call(number):
+    plain = socket.create_connection(("api.example.com", 443))
+    with context.wrap_socket(plain, server_hostname="api.example.com") as sock:
+        if number % 2:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        step = number % 5
+        sock.sendall(request[: (0, 20, 1000, None, None)[step]])
+        if step == 3:
+            sock.recv(1)
+        return step == 4 and sock.makefile("rb").read().endswith(b"\r\n\r\n" + bytes(500_000))
+
+print(sum(concurrent.futures.ThreadPoolExecutor(20).map(call, range(60))))"""
+    done = user.run(OPTION, "python3", "-c", client)
+    assert (done.stdout, done.stderr) == ("12\n", "")
+
+
 @pytest.mark.parametrize("is_planted", [False, True])
 def test_the_key_is_nowhere_in_the_sandbox(caller, machine, cwd, is_planted):
     """The control has the key in the same places, because --key names another variable."""
