@@ -117,9 +117,9 @@ def describe(
         ]
         problems = [*object_report.find_problems(cluster, resource), *holders.findings]
     except Forbidden:
-        # A tenant may read only its namespace, so run the checks that need no more than that.
         if resource_class not in describe_as_tenant.KINDS:
             raise
+        # A tenant may read only its namespace, so run the checks that need no more than that.
         facts, problems = describe_as_tenant.describe_readable(cluster, resource_class, name)
     print_report(facts, problems, output)
 
@@ -207,14 +207,12 @@ def audit(
         node_facts, differences = node_comparison.compare_nodes(cluster, _chosen_node_names(cluster, nodes))
         findings += differences
     if not no_nodes and not nodes:  # only all nodes together can tell
-        holders = egress_holders.find_holders(
-            cluster, egress_holders.egress_addresses_of(cluster.all(NATGateway))
-        )
+        egress_addresses = egress_holders.egress_addresses_of(cluster.all(NATGateway))
+        holders = egress_holders.find_holders(cluster, egress_addresses)
         node_facts += holders.facts
         findings += holders.findings
-    encryption = encryption_checks.check_encryption(
-        cluster, [] if no_nodes else _chosen_node_names(cluster, nodes)
-    )
+    nodes_to_ask = [] if no_nodes else _chosen_node_names(cluster, nodes)
+    encryption = encryption_checks.check_encryption(cluster, nodes_to_ask)
     node_facts += encryption.facts
     findings += encryption.findings
 

@@ -113,10 +113,7 @@ def fact_sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fac
         if resource.spec.serve_cluster_ip:
             yield [("cluster ip", "ordinary Pods and nodes may also use that of the Service, for TCP")]
         yield _caller_range_facts(cluster, resource.spec.vpc)
-        yield (
-            ("pod address", f"{entry.address} for {entry.pod}{', freed' if entry.freed_at else ''}")
-            for entry in resource.status.pod_addresses
-        )
+        yield _pod_address_facts(resource)
 
 
 def control_plane_notes(cluster: Cluster) -> Iterator[Fact]:
@@ -264,6 +261,7 @@ def _pod_network(cluster: Cluster, pod: Pod) -> str:
 
 
 def _pod_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
+    """Yield the basic report lines of a Pod, and one for each Service that selects it."""
     yield "state", summarize_pod_state(pod)
     yield "address", pod_location(cluster, pod)
     yield "dns", ", ".join(pod.spec.dns_config.nameservers) or f"dnsPolicy: {pod.spec.dns_policy}"
@@ -339,16 +337,17 @@ def _subnet_facts(cluster: Cluster, subnet: Subnet) -> Iterator[Fact]:
 
 
 def _vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
+    """Yield the report lines of a Vpc: its settings, and the objects in it. A line without text is not
+    printed.
+    """
     objects = cluster.objects
     spec = vpc.spec
     yield "internal", "yes: Pods may call its Services" if policy.has_service_routing(spec) else "no"
     yield "consumer", "yes: Pods may call shared Services of other Vpcs" if spec.consume else "no"
-    yield (
-        "provider",
-        f"yes: connections are SNATed into Subnet {spec.nat_source_subnet}"
-        if spec.nat_source_subnet
-        else "no",
-    )
+    if spec.nat_source_subnet:
+        yield "provider", f"yes: connections are SNATed into Subnet {spec.nat_source_subnet}"
+    else:
+        yield "provider", "no"
     if spec.caller_addresses:
         yield "provider", "its Services may use caller addresses"
     yield "caller range", ", ".join(map(str, vpc.status.caller_ranges))
@@ -376,12 +375,19 @@ def _vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
 
 
 def _endpoint_fact(endpoint: VpcEndpoint) -> Fact:
+    """Return the report line for a VpcEndpoint: its address, and the Service to which it leads."""
     spec = endpoint.spec
     address = endpoint.status.address or "no address"
     if spec.serve_cluster_ip:
         address += " and the ClusterIP"
     service = f"Service {spec.service.namespace}/{spec.service.name}"
     return "endpoint", f"{endpoint.name}, {address} in Vpc {spec.vpc}, to {service}"
+
+
+def _pod_address_facts(endpoint: VpcEndpoint) -> Iterator[Fact]:
+    for entry in endpoint.status.pod_addresses:
+        freed_note = ", freed" if entry.freed_at else ""
+        yield "pod address", f"{entry.address} for {entry.pod}{freed_note}"
 
 
 def _format_address_usage(cluster: Cluster, subnet: Subnet) -> str:

@@ -61,8 +61,10 @@ class RestrictedCluster(Cluster):
         return super().all(kind, namespace)
 
     def get(self, kind: type[R], name: str, namespace: str = "") -> R | None:
+        """Return an object, or None if it does not exist. Raise Forbidden if the user may not read it."""
         # If listing is forbidden, ask by name: the role `view` may get its own Namespace, but not list it.
-        if name and self._try_to_read(kind, namespace):
+        is_listing_forbidden = bool(name) and self._try_to_read(kind, namespace) is not None
+        if is_listing_forbidden:
             refusal = self._try_to_read(kind, namespace, name)
             if refusal:
                 self.unseen[str(res.Key(kind.__name__, name, namespace))] = None
@@ -158,10 +160,8 @@ def _status_facts(cluster: RestrictedCluster, resource: Resource) -> Iterator[Fa
             if endpoint_slice.service != resource.name:
                 continue
             for backend in endpoint_slice.endpoints or ():
-                yield (
-                    "backend",
-                    f"{', '.join(backend.addresses)}, {'ready' if backend.is_ready else 'not ready'}",
-                )
+                readiness = "ready" if backend.is_ready else "not ready"
+                yield "backend", f"{', '.join(backend.addresses)}, {readiness}"
 
 
 def _check_pod(cluster: RestrictedCluster, pod: Pod) -> list[Finding]:

@@ -133,9 +133,9 @@ def explain_missing_records(cluster: Cluster, pod: Pod, answer: DnsResult) -> li
         return [Finding(cause, "see its log")]
 
     # An object that should define the name may have a problem.
-    findings = list(_check_private_name(cluster, pod, answer)) or list(
-        _check_service_name(cluster, pod, answer)
-    )
+    findings = list(_check_private_name(cluster, pod, answer))
+    if not findings:
+        findings = list(_check_service_name(cluster, pod, answer))
     if findings:
         return findings
 

@@ -64,6 +64,9 @@ def check_encryption(cluster: Cluster, nodes: Sequence[str]) -> Result:
 
 
 def _ask_encryption_status(cluster: Cluster, node: str) -> dict[str, Any]:
+    """Ask a node's daemon for its mode of encryption and its handshakes. Raise ClusterError if it cannot
+    say.
+    """
     daemon = cluster.daemon(node)
     if daemon is None or not daemon.is_ready:
         raise ClusterError("its daemon is not ready")

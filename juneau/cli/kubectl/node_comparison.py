@@ -153,10 +153,10 @@ def _watched_versions(objects: Objects, watch: dict[str, Any]) -> Iterator[tuple
 
 
 def _differences_finding(cluster: Cluster, node: str, differences: set[_Difference]) -> Finding:
+    """Return the finding for a node that differs from the API server. It names the first few objects."""
     listed = "; ".join(map(str, sorted(differences)[:_MAX_NAMED_OBJECTS]))
-    more = (
-        f"; and {len(differences) - _MAX_NAMED_OBJECTS} more" if len(differences) > _MAX_NAMED_OBJECTS else ""
-    )
+    unlisted_count = len(differences) - _MAX_NAMED_OBJECTS
+    more = f"; and {unlisted_count} more" if unlisted_count > 0 else ""
     daemon = cluster.daemon(node)
     pod_name = daemon.name if daemon else "POD"
     advice = (

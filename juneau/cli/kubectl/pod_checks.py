@@ -91,12 +91,9 @@ def _change_advice(pod: Pod, desired_state: str) -> str:
     """Return advice on getting a Pod into `desired_state`, such as "with the annotation X". If a controller
     owns the Pod, its template must be changed. Otherwise the Pod must be created again.
     """
-    has_template = any(owner.controller for owner in pod.owners)
-    return (
-        f"change its template, so that it is {desired_state}"
-        if has_template
-        else f"create it again {desired_state}"
-    )
+    if any(owner.controller for owner in pod.owners):
+        return f"change its template, so that it is {desired_state}"
+    return f"create it again {desired_state}"
 
 
 def check_outside_subnet(cluster: Cluster, pod: Pod) -> Iterator[Finding]:

@@ -105,9 +105,8 @@ class Trace:
         """
         host, _, port = target.partition(":")
         target_pod = self._find_target_pod(host)
-        self.facts.append(
-            ("to", f"{target_pod}, {pod_location(self._cluster, target_pod)}" if target_pod else target)
-        )
+        destination = f"{target_pod}, {pod_location(self._cluster, target_pod)}" if target_pod else target
+        self.facts.append(("to", destination))
 
         if router := self._router or self._find_return_router(target_pod):
             return self._trace_through_router(router, host, port, target_pod)
@@ -197,9 +196,8 @@ class Trace:
         source = self._sender
         service = None
         if source and (source.has_ended or not source.status.pod_ip):
-            return self._give_up(
-                self._check_sender_placement() or list(pod_checks.check_started(cluster, source))
-            )
+            findings = self._check_sender_placement() or list(pod_checks.check_started(cluster, source))
+            return self._give_up(findings)
 
         # From outside a Vpc, a Pod can be reached directly only in a routed Subnet.
         if target_pod is not None:
@@ -269,12 +267,9 @@ class Trace:
 
     def _check_sender_placement(self) -> list[Finding]:
         """Return why the sending Pod is in the cluster network, if it seems to be meant for a Subnet."""
-        source = self._sender
-        return (
-            list(pod_checks.check_outside_subnet(self._cluster, source))
-            if source and not source.has_ended
-            else []
-        )
+        if self._sender is None or self._sender.has_ended:
+            return []
+        return list(pod_checks.check_outside_subnet(self._cluster, self._sender))
 
     def _give_up(self, findings: list[Finding]) -> list[Finding]:
         """Note in the report that the packet was not traced, and return `findings`, which say why."""
@@ -320,9 +315,8 @@ class Trace:
 
     def _trace_on_node(self, source: str, host: str, port: str, **query: str) -> list[Finding]:
         """Ask the entry node for the packet's path, add the path to the report, and return the problems."""
-        trace_result = self._cluster.ask(
-            self._node, "trace", source=source, target=f"{host}:{port}".rstrip(":"), **query
-        )
+        target = f"{host}:{port}".rstrip(":")
+        trace_result = self._cluster.ask(self._node, "trace", source=source, target=target, **query)
         self.facts += [("through", step) for step in trace_result["path"]]
         self.facts.append(("note", trace_result.get("note", "")))
 
@@ -344,10 +338,12 @@ class Trace:
 
         The sender's node cannot know this about the Pods of other nodes.
         """
-        pods = (
-            self._cluster.get(Pod, name, namespace) for namespace, name in trace_result.get("receivers", ())
-        )
-        return [finding for pod in pods if pod for finding in pod_checks.check_interface(self._cluster, pod)]
+        findings: list[Finding] = []
+        for namespace, name in trace_result.get("receivers", ()):
+            pod = self._cluster.get(Pod, name, namespace)
+            if pod:
+                findings += pod_checks.check_interface(self._cluster, pod)
+        return findings
 
     def _check_rest_of_path(self, trace_result: dict[str, Any], *, has_port: bool) -> list[Finding]:
         """After the entry node has let the packet pass, check its egress address and the overlay to the other
@@ -357,15 +353,16 @@ class Trace:
         holders = egress_holders.find_holders(self._cluster, [egress_address] if egress_address else [])
         self.facts += holders.facts
 
-        other_nodes = [
-            node for node in (*trace_result.get("nodes", ()), *holders.nodes) if node != self._node
-        ]
+        nodes_on_path = [*trace_result.get("nodes", ()), *holders.nodes]
+        other_nodes = [node for node in nodes_on_path if node != self._node]
         findings = holders.findings or list(self._check_overlay_to(other_nodes))
 
         untraced_parts = trace_result.get(
             "not_traced", ["any part outside juneau: the node's daemon is too old to list it"]
         )
         self.facts += [(_NOT_TRACED, part) for part in untraced_parts]
+
+        # The result must not say "passes" if any part was left out.
         is_partial = any(label in (_NOT_TRACED, "not tested") for label, _ in self.facts)
         if findings:
             result = "leaves the sender's node"
@@ -384,18 +381,27 @@ class Trace:
         """Add to the report why the packet does not reach `target`. Return the problems of objects that
         explain that, or else the cause that the node gives.
         """
-        result = "reaches another target" if trace_result["result"] == "passes" else trace_result["result"]
+        result = trace_result["result"]
+        if result == "passes":  # although the node has named a cause
+            result = "reaches another target"
         self.facts.append(("result", result))
         self.facts.append(("counter", trace_result["counter"] if result == "dropped" else ""))
 
-        root_causes = self._check_sender_placement() if result == "not carried by juneau" else []
-        root_causes = root_causes or object_checks.find_root_causes(
-            self._cluster, self._vpc, self._node, trace_result, target
-        )
+        # The node knows only the symptom, so look for an object that explains it.
+        cluster = self._cluster
+        root_causes = []
+        if result == "not carried by juneau":
+            root_causes = self._check_sender_placement()
+        if not root_causes:
+            root_causes = object_checks.find_root_causes(cluster, self._vpc, self._node, trace_result, target)
         if root_causes:
             self.facts.append(("because", trace_result["cause"]))
-        addresses = target.partition(":")[0], self._source_address
-        return root_causes or [object_checks.finding_from_trace(self._cluster, trace_result, addresses)]
+            return root_causes
+
+        target_address, _, _ = target.partition(":")
+        return [
+            object_checks.finding_from_trace(cluster, trace_result, (target_address, self._source_address))
+        ]
 
     def _check_overlay_to(self, nodes: Sequence[str]) -> Iterator[Finding]:
         """Test the overlay from the entry node to the first few of `nodes`, and yield the problems. The
@@ -405,9 +411,8 @@ class Trace:
         entry_node = self._node
         for node in nodes[:_MAX_TESTED_NODES]:
             try:
-                if list(
-                    system_pod_checks.check_daemon(cluster, node)
-                ):  # only the test needs it, not the overlay
+                # The test needs the other daemon, although the overlay works without it.
+                if list(system_pod_checks.check_daemon(cluster, node)):
                     raise ClusterError("juneau's daemon there is not ready")
                 findings = list(vxlan_check.check_overlay(cluster, entry_node, node))
             except ClusterError as error:

@@ -340,9 +340,8 @@ class Controller(Generic[R]):
         spec = desired.spec  # type: ignore[attr-defined]
         old_spec = existing.spec  # type: ignore[attr-defined]
         has_all_owners = is_owned and all(reference.uid in existing_owner_uids for reference in owners)
-        if has_all_owners and all(
-            getattr(old_spec, name) == getattr(spec, name) for name in spec.model_fields_set
-        ):
+        has_same_spec = all(getattr(old_spec, name) == getattr(spec, name) for name in spec.model_fields_set)
+        if has_all_owners and has_same_spec:
             return existing
         changed = existing.with_metadata(owner_references=owners).model_copy(update={"spec": spec})
         applied = await self.store.apply(changed, self.manager)

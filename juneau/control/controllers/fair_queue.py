@@ -230,9 +230,8 @@ class WorkQueue:
         failure_count = self._failures.get(key, 0) + 1
         self._failures[key] = failure_count
         self._add_later(key, max(min_delay_s, _RETRIES.nth(failure_count)))
-        if (
-            failure_count >= _MAX_QUICK_RETRIES
-        ):  # our own status update may have requeued it: keep the backoff
+        if failure_count >= _MAX_QUICK_RETRIES:
+            # Our own status update may have queued it again, which must not cut the backoff short.
             self._added_while_running.discard(key)
         self._end_run(key)
 

@@ -454,11 +454,12 @@ class ClaimController(Controller[AllocationClaim]):
         """Return the value in the claim's status, or else the address that an annotation has recorded for its
         object, as for a restore. The result is empty if there is neither, or if the annotation is malformed.
         """
-        with suppress(ValueError):
-            return claim.status.value or AllocationValue(
-                ip=recorded_addresses.earlier_address(self.objects, claim)
-            )
-        return AllocationValue()
+        if claim.status.value:
+            return claim.status.value
+        try:
+            return AllocationValue(ip=recorded_addresses.earlier_address(self.objects, claim))
+        except ValueError:  # users can edit the annotation
+            return AllocationValue()
 
     def _is_abandoned(self, claim: AllocationClaim) -> bool:
         """Return whether a claim must be deleted because its object is gone. A claim that was orphaned on

@@ -190,9 +190,8 @@ class LeaderElection:
                 renewed_at = began_at
             except (StoreError, TimeoutError) as error:
                 log.warning("renew lease %s: %s", self._name, str(error) or "timed out")
-                if (
-                    timeout.expired() or clock() >= renewed_at + self._timings.deadline
-                ):  # timers may fire early
+                # The timer may fire a little early, so the clock alone is not enough.
+                if timeout.expired() or clock() >= renewed_at + self._timings.deadline:
                     raise LeadershipLost(f"the lease {self._name} could not be renewed") from error
 
     async def _renew_once(self) -> bool:

@@ -35,15 +35,16 @@ class NATGatewayController(Controller[NATGateway]):
     kind = NATGateway
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the gateways to reconcile after a change of another object."""
         match changed:
             case Vpc():
                 yield from self.objects.referring(NATGateway, changed)
                 for address in map(str, changed.spec.egress_addresses):
                     yield from self.objects.with_egress_address(NATGateway, address)
-            case Node():
+            case Node():  # an egress address must not be a node's own
                 for address in egress_addresses.primary_addresses(changed):
                     yield from self.objects.with_egress_address(NATGateway, address)
-            case RouteTable() | Subnet():
+            case RouteTable() | Subnet():  # they decide the condition Routed
                 yield from self.objects.referring(NATGateway, Key("Vpc", changed.spec.vpc))
             case AllocationClaim() if changed.spec.attribute == ROLLBACK_GUARD:
                 yield Key("NATGateway", changed.spec.resource_ref.name)
@@ -117,9 +118,8 @@ class NATGatewayController(Controller[NATGateway]):
         claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
         table_id = claimed_id(claim)
         refusals = nat_gateways.validate_nat_gateway(self.objects, gateway, None, self.installation)
-        if problem := self.missing(Key("Vpc", gateway.spec.vpc)) or self.refusal(
-            gateway, "NotAllowed", refusals
-        ):
+        problem = self.missing(Key("Vpc", gateway.spec.vpc)) or self.refusal(gateway, "NotAllowed", refusals)
+        if problem:
             readiness = problem
         elif not table_id:
             readiness = ready(False, "NotReady", pending(claim))

@@ -38,9 +38,8 @@ class NodeController(Controller[Node]):
                 vpc = self.objects.get(Vpc, changed.name)
                 if vpc is not None and vpc.spec.nat_source_subnet:
                     self._providers[vpc.name] = vpc
-                    if (
-                        old_provider is None or old_provider.metadata.uid != vpc.metadata.uid
-                    ):  # it is a new provider
+                    is_new_provider = old_provider is None or old_provider.metadata.uid != vpc.metadata.uid
+                    if is_new_provider:
                         yield from self.objects.all(Node)
             case ServiceNATAttachment() if not self._has_attachment(changed.name, changed.spec.vpc):
                 yield Key("Node", changed.spec.node_name)

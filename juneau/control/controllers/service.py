@@ -140,7 +140,7 @@ def _reason_and_message(reported: Condition | CoreCondition | None) -> tuple[str
     return (reported.reason, reported.message) if reported else None
 
 
-def _as_core_condition(type_: str, ours: Condition) -> CoreCondition:
+def _as_core_condition(type_: str, our_condition: Condition) -> CoreCondition:
     """Convert one of our conditions to the class that a Service's status has, with the type `type_`."""
-    renamed = ours.model_copy(update={"type": type_, "last_transition_time": now()})
+    renamed = our_condition.model_copy(update={"type": type_, "last_transition_time": now()})
     return CoreCondition.model_validate(renamed.model_dump(mode="json", by_alias=True))

@@ -58,6 +58,7 @@ class VpcController(Controller[Vpc]):
         """
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the Vpcs to reconcile after a change of another object."""
         match changed:
             case Vpc():
                 yield from self._on_provider_change(changed.name)
@@ -237,14 +238,13 @@ class VpcController(Controller[Vpc]):
         otherwise "".
         """
         subnet_name = vpc.spec.nat_source_subnet
-        pool = (
-            self.objects.get(AllocationPool, generated_names.subnet_pool(subnet_name))
-            if subnet_name
-            else None
-        )
-        node_count = self.objects.count_referring(ServiceNATAttachment, vpc)
-        if pool is None or vpc.name == DEFAULT_VPC:
+        if not subnet_name or vpc.name == DEFAULT_VPC:  # in Vpc `default`, nodes use their own addresses
             return ""
+        pool = self.objects.get(AllocationPool, generated_names.subnet_pool(subnet_name))
+        if pool is None:
+            return ""
+
+        node_count = self.objects.count_referring(ServiceNATAttachment, vpc)
         capacity = PoolValues(pool.spec).capacity
         if node_count <= capacity:
             return ""

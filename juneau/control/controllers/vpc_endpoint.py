@@ -81,9 +81,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                 for name in changed.spec.dns_names:
                     yield from self.objects.named(VpcEndpoint, changed.spec.vpc, name)
             case EndpointSlice():
-                service_name = (
-                    changed.service or changed.name.rpartition("-")[0]
-                )  # ours may have lost its label
+                # One of our own slices may have lost the label with its Service's name.
+                service_name = changed.service or changed.name.rpartition("-")[0]
                 for name in {service_name, service_name.removesuffix(SERVICE_SUFFIX)}:
                     yield from self.objects.referring(VpcEndpoint, Key("Service", name, changed.namespace))
 
@@ -337,11 +336,10 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             return _not_accepted("NamespaceNotAllowed", f"{key}: {refusal.message}")
 
         is_foreign = service_vpc.name != endpoint.spec.vpc
-        hint = (
-            policy.provider_advice(service_vpc.name)
-            if is_foreign
-            else policy.routing_advice(service_vpc.name)
-        )
+        if is_foreign:
+            hint = policy.provider_advice(service_vpc.name)
+        else:
+            hint = policy.routing_advice(service_vpc.name)
         if not policy.has_service_routing(service_vpc.spec):
             return _not_accepted("ServiceRoutingDisabled", f"{message_start} has no Service routing: {hint}")
         if is_foreign and not service_vpc.spec.nat_source_subnet:
@@ -374,11 +372,9 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         async for endpoint_slice in paced(self.objects.referring(EndpointSlice, service)):
             if service.spec.selector and not served_ports(service, endpoint_slice):
                 continue  # its Pods lack the named ports
-            if any(
-                backend.is_ready and self._may_be_in_vpc(service.vpc, backend)
-                for backend in endpoint_slice.endpoints or ()
-            ):
-                return True
+            for backend in endpoint_slice.endpoints or ():
+                if backend.is_ready and self._may_be_in_vpc(service.vpc, backend):
+                    return True
         return False
 
     def _may_be_in_vpc(self, vpc: str, backend: Endpoint) -> bool:

@@ -90,9 +90,8 @@ def build_service_and_slices(
     labels = {SERVICE_NAME_LABEL: key.name, _MANAGED_BY: GROUP}
 
     slices = []
-    for port_names, entries in _endpoints_by_ports(
-        endpoint, address, backends, served_ports(service)
-    ).items():
+    entries_by_ports = _endpoints_by_ports(endpoint, address, backends, served_ports(service))
+    for port_names, entries in entries_by_ports.items():
         ports = [port for port in all_ports if (port["name"], port["protocol"]) in port_names]
         # The name has a hash of the ports, so the new slice is created before the old one is deleted.
         digest = blake2b(repr((endpoint.metadata.uid, address, ports)).encode(), digest_size=4).hexdigest()

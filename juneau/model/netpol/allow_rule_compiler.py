@@ -82,11 +82,10 @@ def compile_grants(
             if direction is Direction.EGRESS:
                 # The number can differ for each peer, so the name becomes part of the peer's selector.
                 work.spend(_NAME_COST * len(peers) * len(port_names))
-                for named_peer in (
-                    selector_with_named_port(peer, name) for name in port_names for peer in peers
-                ):
-                    ports_by_peer[named_peer].add(ALL_PORTS)
-                    yield
+                for name in port_names:
+                    for peer in peers:
+                        ports_by_peer[selector_with_named_port(peer, name)].add(ALL_PORTS)
+                        yield
             elif any(name in own_named_ports for name in port_names):
                 named_ranges = [packed for name in port_names for packed in own_named_ports.get(name, ())]
                 work.spend(len(named_ranges) + len(ports.packed))

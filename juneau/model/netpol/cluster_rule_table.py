@@ -242,10 +242,8 @@ class RuleTable:
 
         # A named port is resolved in the destination: the subject for ingress, and the peer for egress.
         matching = 0
-        for rules_by_named_port, direction_rules in (
-            (subject.by_port, ingress_rules),
-            (peer.by_port, egress_rules),
-        ):
+        directions = (subject.by_port, ingress_rules), (peer.by_port, egress_rules)
+        for rules_by_named_port, direction_rules in directions:
             port_rules = self.ports.rules_containing(port_number(protocol, port))
             if port:
                 if rules_by_named_port is None:

@@ -158,9 +158,8 @@ class ClassGrants:
             if account in self._too_large:
                 return f"{TOO_MANY_ENTRIES} for {peers}" if remote else TOO_MANY_ENTRIES
             if account in self._denied:
-                return (
-                    f"{vpc_quota_prefix} {REMOTE_ENTRIES if remote else VPC_ENTRIES} map entries for {peers}"
-                )
+                max_entries = REMOTE_ENTRIES if remote else VPC_ENTRIES
+                return f"{vpc_quota_prefix} {max_entries} map entries for {peers}"
         return ""
 
     @property
@@ -210,9 +209,9 @@ class ClassGrants:
 
         # "" has the selectors that choose namespaces by their labels.
         for selector in self._selectors.by_namespace.get("", ()):
-            if selector.covers_namespace(namespace, old_labels) != selector.covers_namespace(
-                namespace, new_labels
-            ):
+            matched_before = selector.covers_namespace(namespace, old_labels)
+            matches_now = selector.covers_namespace(namespace, new_labels)
+            if matched_before != matches_now:
                 for classes in affected_classes:
                     classes.outdated |= classes.peers.namespaces[namespace]
                 return True
@@ -320,6 +319,7 @@ class ClassGrants:
             yield PolicyPart(Layer.CLASS, self._vpc, (peer_key,), group_grants.remote)
 
     def _drop_unused_selectors(self) -> Steps[None]:
+        """Rebuild the index of selectors with only those that some rule set still uses."""
         old_selectors = self._selectors.by_id
         self._selectors = PeerSelectorIndex()
         self._new_selectors = []
@@ -345,9 +345,8 @@ class ClassGrants:
 
         # The smallest groups come first, so that a large one cannot use up their share of the budget.
         over_quota: set[PeerGroup] = set()
-        for group_grants in sorted(
-            self._groups.values(), key=lambda grants: len(grants.classes.peers.members)
-        ):
+        smallest_first = sorted(self._groups.values(), key=lambda grants: len(grants.classes.peers.members))
+        for group_grants in smallest_first:
             budget = remote_budget if group_grants.remote else own_budget
             try:
                 yield from group_grants.classes.update(self._selectors, new_selectors, budget)

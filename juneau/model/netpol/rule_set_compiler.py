@@ -136,9 +136,8 @@ class RuleSets:
 
         if old_pod is not None:
             del self.vpc_at[peer_key]
-            if (
-                self._peer_keys.get((old_vpc, old_pod.address)) == peer_key
-            ):  # else another Pod has the address
+            # Another Pod may have taken over the address already.
+            if self._peer_keys.get((old_vpc, old_pod.address)) == peer_key:
                 del self._peer_keys[old_vpc, old_pod.address]
             self._put_peer(PeerGroup(old_vpc), peer_key, None)
             self._put_peer(PeerGroup(old_vpc, only_backends=True), peer_key, None)
