@@ -163,6 +163,15 @@ async def test_the_advice_for_an_offset_outside_the_subnet(cluster):
     assert_cured(cluster, "10.80.0.5")  # .4 stays recorded for the service `hello`
 
 
+async def test_a_service_keeps_its_address_when_its_offset_is_removed(cluster):
+    """Otherwise the variables of running Pods would lead to the next Pod that gets the old address."""
+    await cluster.apply(*SHOP)
+    await install(cluster, late(20))
+    await install(cluster, late(None))
+    assert_cured(cluster, "10.80.0.20")
+    assert cluster.get(Subnet, "a").status.condition("AddressKept") is None
+
+
 async def test_a_service_gets_nothing_where_another_package_has_its_offset(cluster):
     await cluster.apply(*SHOP)
     await install(cluster, late(20, "hello"), late(20), outranked_by={"late": ["hello"]})

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from juneau.control.api import generated_names
 from juneau.control.api.conversion import storage_keys
+from juneau.control.api.generated_names import SERVICE_FIELD
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -36,10 +37,6 @@ ADDRESS_KEPT: Final = "AddressKept"
 MOST_RECORDED: Final = 2048
 """The most entries in the annotation of one Subnet. `kubectl apply` copies them, and all annotations of an
 object must fit into 256 KiB.
-"""
-SERVICE_FIELD: Final = "status.services."
-"""The prefix of `spec.attribute` in an AllocationClaim for the address of a service. The name of the service
-follows the prefix.
 """
 _SERVICE_PREFIX: Final = "service/"
 _MAX_ADDRESS_LENGTH: Final = len("255.255.255.255")
@@ -123,6 +120,9 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
                 return pod.status.pod_ip
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
         case Subnet() as subnet if attribute.startswith(SERVICE_FIELD):
+            for service in subnet.status.services:  # it may have had a fixed offset, which is not recorded
+                if SERVICE_FIELD + service.name == attribute:
+                    return service.address
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
     return ""
 
