@@ -31,6 +31,7 @@ class Selector(NamedTuple):
     """
 
     def matches(self, resource: Resource) -> bool:
+        """Return whether the object is on the selected node, if any, and has a selected Vpc label."""
         if self.node and resource.spec.node_name != self.node:  # type: ignore[attr-defined]
             return False
         if self.labels is None:

@@ -53,6 +53,7 @@ def find_problems(
     enabled_names = {service.name for service in enabled}
     problems = {}
     for service in enabled:
+        # If two enabled services want the same offset in the Subnet, only the one with precedence gets it.
         rivals = [name for name in installation.outranked_by.get(service.name, ()) if name in enabled_names]
         if rivals:
             cause = f"service {rivals[0]} of another package has the offset {service.offset} too"
@@ -69,6 +70,9 @@ def find_problems(
 def _check_fixed_address(
     objects: Objects, subnet: Subnet, pool: AllocationPool | None, offset: int
 ) -> AddressProblem | None:
+    """Return why a virtual service cannot have the address at its fixed `offset` in the Subnet, or None if it
+    can.
+    """
     address = addressing.service_address(subnet.spec.cidr, offset)
     if address is None:
         return AddressProblem(f"{subnet.spec.cidr} has no address for the offset {offset}", _REMOVE_OFFSET)
@@ -90,6 +94,7 @@ def _check_fixed_address(
 def _check_free_address(
     objects: Objects, subnet: Subnet, pool: AllocationPool | None, service: str
 ) -> AddressProblem | None:
+    """Return a problem if IPAM could not give a virtual service an address because the Subnet is full."""
     if pool is None:
         return None
 

@@ -42,7 +42,7 @@ from juneau.control.api.admission.refusal_and_common_rules import (
     truncate_refusals,
 )
 from juneau.control.api.cluster_settings import Installation
-from juneau.control.api.conversion import recorded_addresses
+from juneau.control.api.conversion.recorded_addresses import annotations_without_records
 from juneau.control.api.graph.deletion_protection import (
     FINALIZER,
     blocking_users,
@@ -241,7 +241,9 @@ def _with_inherited_vpc(objects: Objects, written: Resource, installation: Insta
         return written
     mutated = mutate_service(objects, written, objects.at(written.key), installation.tenancy)
     if mutated.awaited_subnet and not installation.tenancy.strict:
-        return written  # the missing Subnet is only a warning about the Namespace
+        # The namespace's Subnet is missing. That is only a warning about the Namespace, and must not become
+        # an error about this Service.
+        return written
     return mutated
 
 
@@ -279,14 +281,12 @@ def _check_change(
         return
 
     def usable_by_namespace(kind: str) -> Iterator[Key]:
-        return tenancy.usable_networks(
-            objects, tenancy.namespace_of(objects, new), kind, installation.tenancy
-        )
+        namespace = tenancy.namespace_of(objects, new)
+        return tenancy.usable_networks(objects, namespace, kind, installation.tenancy)
 
     # For a tenant, a hint about a missing object may suggest only the networks of that tenant.
-    yield from check_references(
-        objects, new, old, usable_by_namespace if new.namespaced and not author_reads_all else None
-    )
+    is_by_tenant = new.namespaced and not author_reads_all
+    yield from check_references(objects, new, old, choices=usable_by_namespace if is_by_tenant else None)
     if old is not None and isinstance(new, CustomResource):
         yield from ((None, refusal) for refusal in check_immutable_fields(new, old))
     if validate_kind is not None:
@@ -299,10 +299,9 @@ def _needs_no_validation(new: Resource, old: Resource) -> bool:
     """
     if isinstance(new, Namespace) and new.metadata.labels != old.metadata.labels:
         return False
-    has_same_spec = getattr(new, "spec", None) == getattr(old, "spec", None)
-    return has_same_spec and recorded_addresses.annotations_without_records(
-        new
-    ) == recorded_addresses.annotations_without_records(old)
+    if getattr(new, "spec", None) != getattr(old, "spec", None):
+        return False
+    return annotations_without_records(new) == annotations_without_records(old)
 
 
 def _check_deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:

@@ -72,13 +72,15 @@ def _warn_of_large_snat_subnet(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
     each node gets a SNAT address. A caller range has an address only for the nodes whose SNAT address is
     among the first 2,048 of that Subnet.
     """
-    subnet = objects.get(Subnet, vpc.spec.nat_source_subnet) if vpc.spec.caller_addresses else None
+    if not vpc.spec.caller_addresses:
+        return
+    subnet = objects.get(Subnet, vpc.spec.nat_source_subnet)
     if subnet is not None and subnet.spec.cidr.num_addresses > NODES:
         cause = (
             f"{FIELD}: a node whose SNAT address is not among the first {NODES} of {subnet} cannot call"
             " backends on other nodes"
         )
-        yield Refusal(cause, "name a natSourceSubnet without Pods", (subnet.key,))
+        yield Refusal(cause, "name a natSourceSubnet without Pods", because=(subnet.key,))
 
 
 def why_without_effect(objects: Objects, service: Service) -> tuple[str, Refusal] | None:
@@ -96,7 +98,7 @@ def why_without_effect(objects: Objects, service: Service) -> tuple[str, Refusal
         return "NotInVpc", Refusal(cause, f"move the Service and its Pods into a Vpc with {FIELD}")
     if not vpc.spec.caller_addresses:
         cause = f"{no_effect}, because {vpc} does not allow it"
-        return "NotAllowed", Refusal(cause, f"ask an operator to set {FIELD}: true", (vpc.key,))
+        return "NotAllowed", Refusal(cause, f"ask an operator to set {FIELD}: true", because=(vpc.key,))
     if service.spec.type == "ExternalName" or service.spec.cluster_ip == "None":
         return "NoClusterIP", Refusal(f"{no_effect} without a ClusterIP", "give the Service one")
     return None

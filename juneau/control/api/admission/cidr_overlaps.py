@@ -45,7 +45,7 @@ def check_new_cidr(
 
     overlap = f"{field_label} {new.cidr} overlaps {conflict}"
     if conflict.vpc == new.vpc:
-        yield Refusal(f"{overlap} of the same Vpc", "choose another range", (conflict.owner,))
+        yield Refusal(f"{overlap} of the same Vpc", "choose another range", because=(conflict.owner,))
     else:
         cause = f"{overlap} of Vpc {conflict.vpc}, which is connected to Vpc {new.vpc}"
         because = (conflict.owner, *vpc_connectivity.connection_keys(objects, new.vpc))
@@ -86,7 +86,9 @@ def check_service_cidr_overlap(
                 cause = f"spec.cidr {new.cidr} overlaps the Service CIDR {service_cidr}"
                 hint = f"Pods of Vpc {vpc} call Services there; take a range such as 10.80.0.0/24"
                 yield Refusal(
-                    cause, hint, (Key("Vpc", vpc), *vpc_connectivity.connection_keys(objects, new.vpc))
+                    cause,
+                    hint,
+                    because=(Key("Vpc", vpc), *vpc_connectivity.connection_keys(objects, new.vpc)),
                 )
                 return
 
@@ -125,7 +127,7 @@ def _check_shadowed_services(
         cause = f"{subnet} of Vpc {subnet.vpc} would hide Services from Pods of Vpc {client_vpc}"
         hint = "Vpcs whose Subnets overlap the Service CIDR cannot be connected to Vpcs that call Services"
         connections = vpc_connectivity.connection_keys(objects, other_side)
-        return Refusal(cause, hint, (subnet.owner, Key("Vpc", client_vpc), *connections))
+        return Refusal(cause, hint, because=(subnet.owner, Key("Vpc", client_vpc), *connections))
 
     # A Subnet of the other side may shadow the Services that `vpc` calls.
     if _has_service_routing(objects, vpc):

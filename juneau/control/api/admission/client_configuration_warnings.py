@@ -27,13 +27,12 @@ def find_warnings(objects: Objects, pod: Pod, installation: Installation) -> Ite
 def _warn_of_missing_addresses(
     objects: Objects, pod: Pod, subnet: Subnet, installation: Installation
 ) -> Iterator[Refusal]:
+    """Warn of each virtual service that is enabled in the Pod's Subnet, but has no address there."""
     for name, problem in pod_subnet_and_dns.address_problems(objects, subnet, installation).items():
         cause = problem.cause
         advice = problem.advice
-        if problem.holder and problem.holder.namespace not in (
-            "",
-            pod.namespace,
-        ):  # another tenant's, perhaps
+        if problem.holder and problem.holder.namespace not in ("", pod.namespace):
+            # The holder may be another tenant's, so the warning must not name it.
             cause = "a Pod of another namespace had that address before it"
             advice = "ask the cluster's operator to free it"
 
@@ -41,7 +40,7 @@ def _warn_of_missing_addresses(
         yield Refusal(
             f"service {name} has no address in {subnet}, because {cause}, so {effect}",
             f"{advice}; then create this Pod again",
-            (subnet.key,),
+            because=(subnet.key,),
         )
 
 
@@ -55,12 +54,13 @@ def _warn_of_mixed_cas(container: Container, service: InstalledService) -> Itera
     if file is None or not pod_config_files.has_cas(file.text):
         return
 
-    variables = [each for each in container.env if service.pod_env.get(each.name) == file.path]
-    own = ", ".join(each.name for each in variables if each.value != file.path)
-    ours = ", ".join(each.name for each in variables if each.value == file.path)
-    if own and ours:
+    variables = [variable for variable in container.env if service.pod_env.get(variable.name) == file.path]
+    set_by_author = ", ".join(variable.name for variable in variables if variable.value != file.path)
+    set_by_juneau = ", ".join(variable.name for variable in variables if variable.value == file.path)
+    if set_by_author and set_by_juneau:
         yield Refusal(
-            f"container {container.name} sets {own}, but juneau sets {ours} to {file.path}, so some programs"
-            f" will not trust your CAs, and others will not trust service {service.name}",
+            f"container {container.name} sets {set_by_author}, but juneau sets {set_by_juneau} to"
+            f" {file.path}, so some programs will not trust your CAs, and others will not trust service"
+            f" {service.name}",
             "set all these variables to one file that has the CAs of both",
         )

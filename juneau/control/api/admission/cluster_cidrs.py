@@ -46,7 +46,7 @@ def check_pod_and_node_overlap(
             with suppress(ValueError):  # a name, or IPv6
                 if IPv4Address(entry.address) in cidr:
                     cause = f"{field_label} {cidr} has the address {entry.address} of {node}, {_CONSEQUENCE}"
-                    yield Refusal(cause, _CHOOSE_ANOTHER, (node.key,))
+                    yield Refusal(cause, _CHOOSE_ANOTHER, because=(node.key,))
                     return
 
 

@@ -62,6 +62,7 @@ def _check_rule(
 
 
 def _check_peer(field: str, peer: ClusterPods) -> Iterator[Refusal]:
+    """Validate the subject or peer at the JSON path `field`."""
     yield from _check_exactly_one_field(field, peer)
     if peer.namespaces:
         yield from check_selector(f"{field}.namespaces", peer.namespaces)
@@ -103,6 +104,7 @@ def _is_cidr(text: str) -> bool:
 
 
 def _check_protocol(field: str, protocol: ClusterProtocol) -> Iterator[Refusal]:
+    """Validate the entry of a rule's `protocols` at the JSON path `field`."""
     yield from _check_exactly_one_field(field, protocol)
     for name in ("tcp", "udp", "sctp"):
         transport = getattr(protocol, name)

@@ -59,7 +59,7 @@ def check_gateway(objects: Objects, gateway: NATGateway, installation: Installat
         yield conflict._replace(cause=f"egress address {conflict.cause}")
     elif address not in vpc.spec.egress_addresses:
         cause = f"egress address {address} is not assigned to {vpc}"
-        yield Refusal(cause, "add it to spec.egressAddresses of the Vpc", (vpc.key,), waits=True)
+        yield Refusal(cause, "add it to spec.egressAddresses of the Vpc", because=(vpc.key,), waits=True)
 
 
 def _check_address_is_free(
@@ -78,12 +78,12 @@ def _check_address_is_free(
 
     for other in objects.with_egress_address(Vpc, str(address)):
         if other.name != vpc:
-            yield Refusal(f"{address} is assigned to {other}", "remove it there first", (other.key,))
+            yield Refusal(f"{address} is assigned to {other}", "remove it there first", because=(other.key,))
 
     for node in objects.all(Node):
         if str(address) in primary_addresses(node):
             cause = f"{address} is the address of {node}, which all its Pods share"
-            yield Refusal(cause, _CHOOSE_ANOTHER, (node.key,))
+            yield Refusal(cause, _CHOOSE_ANOTHER, because=(node.key,))
 
 
 def primary_addresses(node: Node) -> set[str]:

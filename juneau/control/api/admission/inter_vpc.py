@@ -26,10 +26,13 @@ def validate_endpoint(
     objects: Objects, new: VpcEndpoint, old: VpcEndpoint | None, installation: Installation
 ) -> Iterator[Refusal]:
     """Yield the reasons against creating or updating a VpcEndpoint. `old` is None for a creation."""
-    vpc = objects.get(Vpc, new.spec.vpc) if old is None else None
-    if vpc is not None and vpc.spec.endpoint_pool is None:
-        hint = "add one with its cidrs to the Vpc first"
-        yield Refusal(f"{vpc} has no spec.endpointPool", hint, (vpc.key,))
+    if old is None:
+        vpc = objects.get(Vpc, new.spec.vpc)
+        if vpc is not None and vpc.spec.endpoint_pool is None:
+            hint = "add one with its cidrs to the Vpc first"
+            yield Refusal(f"{vpc} has no spec.endpointPool", hint, because=(vpc.key,))
+
+    # An endpoint may always keep the address that it has requested or received before.
     current_addresses = (old.spec.address, old.status.address) if old else ()
     if new.spec.address and new.spec.address not in current_addresses:
         yield from _check_requested_address(objects, new)
@@ -51,14 +54,14 @@ def _check_requested_address(objects: Objects, new: VpcEndpoint) -> Iterator[Ref
         values = endpoint_values(pool.cidrs)
         if not values.can_allocate(AllocationValue(ip=address)):
             cidrs = ", ".join(map(str, pool.cidrs))
-            yield Refusal(f"{where}: not a usable address of {vpc}'s pool {cidrs}", hint, (vpc.key,))
+            yield Refusal(f"{where}: not a usable address of {vpc}'s pool {cidrs}", hint, because=(vpc.key,))
     for other in objects.endpoints_at(new.spec.vpc, address):
         if other.name != new.name and not other.is_deleted:
-            yield Refusal(f"{where}: taken by {other}", hint, (other.key,))
+            yield Refusal(f"{where}: taken by {other}", hint, because=(other.key,))
     for other in objects.referring(VpcEndpoint, Key("Vpc", new.spec.vpc)):
         for pod_address in other.status.pod_addresses:
             if pod_address.address == address and pod_address.freed_at is None and not other.is_deleted:
-                yield Refusal(f"{where}: taken by {other} for a Pod", hint, (other.key,))
+                yield Refusal(f"{where}: taken by {other} for a Pod", hint, because=(other.key,))
 
 
 def validate_peering(
@@ -78,7 +81,9 @@ def validate_peering(
     duplicate = next((peering for peering in peerings if peering.spec.peer_of(one) == other), None)
     if duplicate is not None:
         yield Refusal(
-            f"{duplicate} connects Vpc {one} and Vpc {other} already", f"use {duplicate}", (duplicate.key,)
+            f"{duplicate} connects Vpc {one} and Vpc {other} already",
+            f"use {duplicate}",
+            because=(duplicate.key,),
         )
     else:
         yield from cidr_overlaps.check_connection(objects, one, [Key("Vpc", other)], installation)
@@ -105,7 +110,7 @@ def validate_attachment(
         for other in objects.referring(TransitGatewayAttachment, Key("Vpc", new.spec.vpc)):
             if other.spec.transit_gateway == gateway:
                 cause = f"{other} connects Vpc {new.spec.vpc} to TransitGateway {gateway} already"
-                yield Refusal(cause, f"change {other} instead", (other.key,))
+                yield Refusal(cause, f"change {other} instead", because=(other.key,))
     added_tables = sorted(new.tables - (old.tables if old else frozenset()))
     yield from check_tables_belong_to_gateway(objects, gateway, added_tables)
     for key in added_tables:
@@ -124,24 +129,30 @@ def check_tables_belong_to_gateway(
         table = objects.get(TransitGatewayRouteTable, key.name)
         if table is not None and table.spec.transit_gateway != gateway:
             cause = f"{table} belongs to TransitGateway {table.spec.transit_gateway}, not to {gateway}"
-            yield Refusal(cause, "name a table of the same gateway", (table.key,))
+            yield Refusal(cause, "name a table of the same gateway", because=(table.key,))
 
 
 def validate_transit_gateway(
     objects: Objects, new: TransitGateway, old: TransitGateway | None, _: Installation
 ) -> Iterator[Refusal]:
     """Refuse a new TransitGateway if another gateway's table has its name, which its default table needs."""
-    table = objects.get(TransitGatewayRouteTable, new.name) if old is None else None
+    if old is not None:
+        return
+    table = objects.get(TransitGatewayRouteTable, new.name)
     if table is not None and table.spec.transit_gateway != new.name:
         owner = table.spec.transit_gateway
         cause = f"{table} of TransitGateway {owner} has the name that the default table needs"
-        yield Refusal(cause, "choose another name for the gateway", (table.key,))
+        yield Refusal(cause, "choose another name for the gateway", because=(table.key,))
 
 
 def validate_transit_table(
     objects: Objects, new: TransitGatewayRouteTable, old: TransitGatewayRouteTable | None, _: Installation
 ) -> Iterator[Refusal]:
     """Refuse a new table with the name of another TransitGateway, whose default table needs that name."""
-    gateway = objects.get(TransitGateway, new.name) if old is None else None
+    if old is not None:
+        return
+    gateway = objects.get(TransitGateway, new.name)
     if gateway is not None and gateway.name != new.spec.transit_gateway:
-        yield Refusal(f"the default table of {gateway} has this name", "choose another name", (gateway.key,))
+        yield Refusal(
+            f"the default table of {gateway} has this name", "choose another name", because=(gateway.key,)
+        )

@@ -55,16 +55,15 @@ def find_warnings(
         case Service():
             yield from _warn_of_misspelt_keys(new, old)
             yield from _warn_of_empty_annotation(new, old, "vpc")
-            yield from _warn_of_empty_consumer_list(new, old if isinstance(old, Service) else None)
+            old_service = old if isinstance(old, Service) else None
+            yield from _warn_of_empty_consumer_list(new, old_service)
         case Namespace():
-            yield from _namespace_warnings(
-                objects, new, old if isinstance(old, Namespace) else None, tenancy_settings
-            )
-        case Vpc() | Subnet() if (
-            tenancy_settings.strict and _selects_all_namespaces(new) and not _selects_all_namespaces(old)
-        ):
-            cause = "spec.allowedNamespaces is empty, so it selects every namespace"
-            yield Refusal(cause, "with tenancy.strict, leave it out to admit only labelled namespaces")
+            old_namespace = old if isinstance(old, Namespace) else None
+            yield from _namespace_warnings(objects, new, old_namespace, tenancy_settings)
+        case Vpc() | Subnet() if tenancy_settings.strict:
+            if _selects_all_namespaces(new) and not _selects_all_namespaces(old):
+                cause = "spec.allowedNamespaces is empty, so it selects every namespace"
+                yield Refusal(cause, "with tenancy.strict, leave it out to admit only labelled namespaces")
 
 
 def _namespace_warnings(
@@ -77,11 +76,9 @@ def _namespace_warnings(
         yield lost_label
     if old is not None:
         yield from _warn_if_no_longer_excluded(objects, new, old)
-    if (
-        tenancy_settings.strict
-        and _is_confined_but_privileged(new)
-        and not (old and _is_confined_but_privileged(old))
-    ):
+
+    was_warned_before = old is not None and _is_confined_but_privileged(old)
+    if tenancy_settings.strict and _is_confined_but_privileged(new) and not was_warned_before:
         cause = f"label {_POD_SECURITY} is not baseline or restricted, so Pods may leave their Subnet"
         yield Refusal(cause, "set it, unless that is the default of the cluster")
 

@@ -36,6 +36,7 @@ def check_pool(new: Vpc, old: Vpc | None, installation: Installation) -> Iterato
 
 def warnings(new: Vpc, old: Resource | None) -> Iterator[Refusal]:
     """Warn of each added CIDR with link-local or metadata addresses."""
+    # Vpc `default` is the cluster network, so its endpoints are open to the nodes too.
     clients = "the nodes and their Pods" if new.name == DEFAULT_VPC else "the Vpc's Pods"
     for cidr in _added_pool_cidrs(new, old):
         if any(map(cidr.overlaps, METADATA)):

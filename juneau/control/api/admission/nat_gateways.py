@@ -105,6 +105,7 @@ def warn_of_differing_allowlists(objects: Objects, new: NATGateway | Vpc | Subne
             cause = f"the DNS allowlist of {owner} lacks {names}, which a NATGateway allows"
             yield Refusal(cause, "to keep one list, set spec.virtualServices.dns.allowFromGateways: true")
 
+    # A name that resolves but that no gateway allows is a mistake only if it can have no other use.
     has_other_uses = not gateway_lists or None in gateway_lists or proxy.get("enabled") or dns.get("forward")
     if not has_other_uses:
         names = _describe_unmatched(resolvable, reachable)
@@ -173,4 +174,6 @@ def check_routes(objects: Objects, new: RouteTable, old: RouteTable | None) -> I
             continue
         cause = vpc_mismatch_message(new, gateway)
         if cause:
-            yield Refusal(f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", (gateway.key,))
+            yield Refusal(
+                f"spec.routes: {route.dst}: {cause}", "name one of the same Vpc", because=(gateway.key,)
+            )

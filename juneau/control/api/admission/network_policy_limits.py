@@ -126,15 +126,16 @@ def _check_peer(field: str, peer: PolicyPeer) -> Iterator[Refusal]:
 
 
 def _check_ip_block(field: str, block: IpBlock) -> Iterator[Refusal]:
-    whole = _parse_cidr(block.cidr)
-    if whole is None:
+    """Refuse an ipBlock with an invalid CIDR, or with an entry of `except` that is not strictly inside it."""
+    network = _parse_cidr(block.cidr)
+    if network is None:
         yield Refusal(f"{field}.cidr: {block.cidr!r} is not a CIDR", "write it as 10.80.0.0/24")
         return
     for text in block.without:
-        part = _parse_cidr(text)
-        if part is None:
+        excepted = _parse_cidr(text)
+        if excepted is None:
             yield Refusal(f"{field}.except: {text!r} is not a CIDR", "write it as 10.80.0.0/24")
-        elif part.network_address not in whole or part.prefixlen <= whole.prefixlen:
+        elif excepted.network_address not in network or excepted.prefixlen <= network.prefixlen:
             yield Refusal(f"{field}.except: {text} is not a part of {block.cidr}")
 
 
@@ -147,6 +148,7 @@ def _parse_cidr(text: str) -> IPv4Network | IPv6Network | None:
 
 
 def check_selector(field: str, selector: PolicySelector) -> Iterator[Refusal]:
+    """Refuse invalid labels and expressions in the selector at the JSON path `field`."""
     for key, value in selector.match_labels.items():
         yield from _check_label(f"{field}.matchLabels", key, (value,))
     for index, expression in enumerate(selector.match_expressions):

@@ -30,7 +30,7 @@ def why_node_ports_are_closed(objects: Objects, service: Service) -> Refusal | N
     if vpc is None or vpc.name == DEFAULT_VPC or vpc.spec.node_ports or not service.has_node_ports:
         return None
     cause = f"{vpc} does not allow node ports, so type {service.spec.type} answers only at its ClusterIP"
-    return Refusal(cause, policy.node_ports_advice(vpc.name, vpc.spec), (vpc.key,))
+    return Refusal(cause, policy.node_ports_advice(vpc.name, vpc.spec), because=(vpc.key,))
 
 
 def warn_of_ignored_fields(service: Service, vpc: Vpc | None = None) -> Iterator[Refusal]:
@@ -115,7 +115,7 @@ def ingress_backend_warning(objects: Objects, key: Key, ports: Set[int | str]) -
     effect = "fails to connect, or reaches a host with a Pod's address"
     cause = f"{key} is in a Vpc, so an ingress controller outside it {effect}"
     hint = f"name {key.name}{SERVICE_SUFFIX}, which a VpcEndpoint with vpc: default and ingress: true creates"
-    return Refusal(cause, hint, (key,))
+    return Refusal(cause, hint, because=(key,))
 
 
 def _open_cluster_ports(objects: Objects, service: Service | None, namespace: Namespace | None) -> set[int]:
@@ -141,5 +141,5 @@ def _closed_target_port_warning(
             continue  # a named port, whose number only the Pods know
         if (port.port in used_ports or port.name in used_ports) and target not in open_ports:
             cause = f"an ingress controller outside the Vpc cannot reach the targetPort {target} of {service}"
-            return Refusal(cause, "add it to the clusterPorts of its Pods' Subnet", (service.key,))
+            return Refusal(cause, "add it to the clusterPorts of its Pods' Subnet", because=(service.key,))
     return None

@@ -91,7 +91,9 @@ def _check_named_node(objects: Objects, name: str) -> Iterator[Refusal]:
     node = objects.get(Node, name)
     if node is None or not has_juneau(objects, node):
         cause = f"spec.nodeName: node {name} does not exist, or juneau has not started there"
-        yield Refusal(cause, "wait until juneau runs there, or leave the field out", (Key("Node", name),))
+        yield Refusal(
+            cause, "wait until juneau runs there, or leave the field out", because=(Key("Node", name),)
+        )
 
 
 def _refuse_host_ports(new: Pod, subnet: Subnet) -> Iterator[Refusal]:
@@ -136,7 +138,7 @@ def _check_pinned_address(
         yield Refusal(
             f"{where}: taken by {holder_label}",
             _advice_for_replica(new, holder) or choose_another,
-            (holder.key,),
+            because=(holder.key,),
         )
 
 

@@ -46,7 +46,7 @@ def validate_zone(
     for other in objects.named(DNSZone, vpc, domain):
         if other.name != new.name:
             hint = f"add records to {other}, or choose another domain"
-            yield Refusal(f"{other} has the domain {domain} in Vpc {vpc} already", hint, (other.key,))
+            yield Refusal(f"{other} has the domain {domain} in Vpc {vpc} already", hint, because=(other.key,))
 
 
 def validate_record(
@@ -79,10 +79,10 @@ def check_full_name(objects: Objects, new: DNSRecord, installation: Installation
     name = new.full_name(zone)
     if len(name) > _MAX_NAME:
         cause = f"spec.name: with the domain of {zone}, it has {len(name)} characters, allowed 1..{_MAX_NAME}"
-        yield Refusal(cause, "choose a shorter name", (zone.key,))
+        yield Refusal(cause, "choose a shorter name", because=(zone.key,))
     if dns_name_conflicts.is_reserved(name, installation.domain):
         yield Refusal(
-            f"{name}: {_reserved_domains_message(installation)}", "choose another name", (zone.key,)
+            f"{name}: {_reserved_domains_message(installation)}", "choose another name", because=(zone.key,)
         )
 
 
@@ -90,7 +90,7 @@ def _check_name_is_unique(objects: Objects, new: DNSRecord) -> Iterator[Refusal]
     for other in objects.named(DNSRecord, new.spec.zone, new.spec.name):
         if other.name != new.name:
             cause = f"{other} has the name {new.spec.name} in DNSZone {new.spec.zone} already"
-            yield Refusal(cause, f"add the sources to {other}", (other.key,))
+            yield Refusal(cause, f"add the sources to {other}", because=(other.key,))
 
 
 def check_endpoint_names(
@@ -111,4 +111,4 @@ def check_endpoint_names(
         for other in objects.named(VpcEndpoint, new.spec.vpc, name):
             if other.name != new.name:
                 cause = f"spec.dnsNames: {other} of the same Vpc has the name {name} already"
-                yield Refusal(cause, "choose another name", (other.key,))
+                yield Refusal(cause, "choose another name", because=(other.key,))

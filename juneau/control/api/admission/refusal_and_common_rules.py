@@ -119,23 +119,23 @@ def check_references(
         if key in old_targets or key in _BOOTSTRAP_OBJECTS or _is_usable_while_deleted(objects.at(key), new):
             continue
         refusal = check_exists(objects, field, key, choices)
-        if refusal:
-            # A Pod's spec is immutable, so the mutation for its Subnet cannot be applied later.
-            yield key, refusal._replace(waits=False) if isinstance(new, Pod) else refusal
+        if refusal is None:
+            continue
+        if isinstance(new, Pod):
+            # A Pod cannot wait: its spec is immutable, so it cannot be mutated for its Subnet later.
+            refusal = refusal._replace(waits=False)
+        yield key, refusal
 
 
 def _check_vpc_not_deleted(objects: Objects, pod: Resource, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
     """Refuse a new Pod whose Subnet still exists, but whose Vpc is being deleted."""
     key = Key("Vpc", subnet.spec.vpc)
     vpc = objects.at(key)
-    if (
-        vpc is not None
-        and vpc.is_deleted
-        and not subnet.is_deleted
-        and not _is_usable_while_deleted(vpc, pod)
-    ):
+    if vpc is None or not vpc.is_deleted or subnet.is_deleted:
+        return
+    if not _is_usable_while_deleted(vpc, pod):
         # The message does not name the Vpc, because it may be another tenant's.
-        yield key, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", (key,))
+        yield key, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", because=(key,))
 
 
 def _check_subnet_not_uninstalled(objects: Objects, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
@@ -148,7 +148,7 @@ def _check_subnet_not_uninstalled(objects: Objects, subnet: Subnet) -> Iterator[
         return
     if all(pod.is_deleted or pod.has_ended for pod in objects.referring(Pod, subnet)):
         hint = "wait until it is gone, and install or upgrade the release again"
-        yield subnet.key, Refusal(f"{subnet} and all its Pods are being deleted", hint, (subnet.key,))
+        yield subnet.key, Refusal(f"{subnet} and all its Pods are being deleted", hint, because=(subnet.key,))
 
 
 def _is_revoked(objects: Objects, name: str) -> bool:
@@ -179,13 +179,13 @@ def check_exists(objects: Objects, field: str, key: Key, choices: Choices = None
         return Refusal(
             f"{field}: there is no {key}",
             f"create it first{alternatives}",
-            (key,),
+            because=(key,),
             waits=True,
             meanwhile=f"create it{alternatives}",
         )
     if target.is_deleted:
         return Refusal(
-            f"{field}: {key} is being deleted", "wait until it is gone, and create it again", (key,)
+            f"{field}: {key} is being deleted", "wait until it is gone, and create it again", because=(key,)
         )
     return None
 

@@ -58,7 +58,7 @@ def check_vpc_access(
             return None
         cause = f"{namespace} may not use Vpc {DEFAULT_VPC}, the cluster network"
         hint = f"with tenancy.strict, only namespaces without the label {ANNOTATION}subnet may"
-        return Refusal(cause, hint, (namespace.key,))
+        return Refusal(cause, hint, because=(namespace.key,))
 
     vpc = objects.get(Vpc, vpc_name)
     if vpc is None:
@@ -89,7 +89,9 @@ def check_subnet_access(
     If the tenant has not written the Subnet's name, and so must not learn it, pass a text to use in its place
     as `shown_as`.
     """
-    if subnet_name == DEFAULT_SUBNET or namespace.subnet == REVOKED:
+    if namespace.subnet == REVOKED:
+        return _revoked_refusal(namespace)
+    if subnet_name == DEFAULT_SUBNET:  # the cluster network has no selector of its own
         return check_vpc_access(objects, namespace, DEFAULT_VPC, tenancy)
     subnet = objects.get(Subnet, subnet_name)
     if subnet is None:  # another rule reports that
@@ -114,7 +116,10 @@ def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: 
     Only the Vpc of the Subnet in the namespace's label is considered.
     """
     own_subnet = objects.get(Subnet, namespace.subnet)
-    if own_subnet is None or check_vpc_access(objects, namespace, own_subnet.spec.vpc, tenancy):
+    if own_subnet is None:
+        return
+    refusal = check_vpc_access(objects, namespace, own_subnet.spec.vpc, tenancy)
+    if refusal:
         return
     vpc = Key("Vpc", own_subnet.spec.vpc)
     if kind == "Vpc" and objects.at(vpc):
@@ -128,7 +133,7 @@ def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: 
 
 def _revoked_refusal(namespace: Namespace) -> Refusal:
     cause = f"{namespace} may not use any Vpc, because its label {_LABEL} is {REVOKED}"
-    return Refusal(cause, "an operator can set it to the name of a Subnet", (namespace.key,))
+    return Refusal(cause, "an operator can set it to the name of a Subnet", because=(namespace.key,))
 
 
 def check_label_not_lost(new: Namespace, old: Namespace | None) -> Refusal | None:
@@ -157,7 +162,7 @@ def _check_allowed_namespaces(
     if selector is None or selector.matches(namespace.labels):
         return None
     hint = f"select it in {_FIELD} of {name_in_hint}"
-    return Refusal(f"{namespace} may not use {name_in_cause}", hint, (namespace.key, network.key))
+    return Refusal(f"{namespace} may not use {name_in_cause}", hint, because=(namespace.key, network.key))
 
 
 def namespace_of(objects: Objects, resource: Resource) -> Namespace:
@@ -240,9 +245,10 @@ def validate_namespace(
     Other labels may change even if no selector matches afterwards, because that is how an operator revokes
     access.
     """
-    lost = check_label_not_lost(new, old) if installation.tenancy.strict else None
-    if lost:
-        yield lost
+    if installation.tenancy.strict:
+        refusal = check_label_not_lost(new, old)
+        if refusal:
+            yield refusal
     old_subnet = old.subnet if old else ""
     if new.subnet not in ("", REVOKED, old_subnet):
         refusal = check_subnet_access(objects, new, new.subnet, installation.tenancy)

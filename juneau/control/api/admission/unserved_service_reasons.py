@@ -34,7 +34,7 @@ def find_problems(
         return
     if not policy.has_service_routing(vpc.spec) and not is_only_for_routes(objects, service):
         cause = f"{vpc} has no Service routing, so its Pods can neither resolve nor call this Service"
-        yield "ServiceRoutingDisabled", Refusal(cause, policy.routing_advice(vpc.name), (vpc.key,))
+        yield "ServiceRoutingDisabled", Refusal(cause, policy.routing_advice(vpc.name), because=(vpc.key,))
     if service.is_outside(installation.service_cidrs):
         ranges = ", ".join(map(str, installation.service_cidrs))
         cause = f"ClusterIP {service.spec.cluster_ip} is outside {ranges}, so Pods of a Vpc cannot call it"

@@ -43,7 +43,7 @@ def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Install
             # Leave out the Subnet's long lists, which were checked when they were written.
             shortened = subnet_settings | {key: [] for key in long_lists(model, subnet_settings)}
             for refusal in _check_service_settings(new, name, installation, vpc_settings, shortened):
-                yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, (subnet.key,))
+                yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, because=(subnet.key,))
 
 
 def check_subnet(

@@ -37,7 +37,7 @@ def _check_cidrs_of_vpc(objects: Objects, vpc: Vpc, installation: Installation) 
     address = api_server_address(objects, installation)
     for owned in objects.ranges.overlapping(vpc.key, IPv4Network(address)):
         cause = f"spec.apiServer: {owned} has the API server's address {address}"
-        yield Refusal(cause, "leave spec.apiServer out, or choose another range", (owned.owner,))
+        yield Refusal(cause, "leave spec.apiServer out, or choose another range", because=(owned.owner,))
 
 
 def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Installation) -> Iterator[Refusal]:
@@ -56,4 +56,6 @@ def check_subnet(objects: Objects, new: Subnet, installation: Installation) -> I
     address = api_server_address(objects, installation)
     if vpc is not None and vpc.spec.api_server and address in new.spec.cidr:
         cause = f"spec.cidr {new.spec.cidr} has the API server's address {address}"
-        yield Refusal(cause, f"{vpc} has spec.apiServer; take a range such as 10.80.0.0/24", (vpc.key,))
+        yield Refusal(
+            cause, f"{vpc} has spec.apiServer; take a range such as 10.80.0.0/24", because=(vpc.key,)
+        )

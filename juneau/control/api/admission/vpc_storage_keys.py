@@ -32,7 +32,7 @@ def check_key_is_unique(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator
         may_match = key == other.metadata.uid or key in other.metadata.annotations.get(RECORD, "")
         if may_match and other.name != new.name and key_of(other) == key:
             cause = f"annotation {RECORD}: {other} has this storage key"
-            yield Refusal(cause, "leave the annotation out", (other.key,))
+            yield Refusal(cause, "leave the annotation out", because=(other.key,))
 
 
 def warn_if_key_is_not_restored(written: Vpc, old: Vpc) -> Iterator[Refusal]:

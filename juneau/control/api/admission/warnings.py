@@ -58,7 +58,7 @@ def find_warnings(
 
     `written` is the object as its author wrote it, and `mutated` is the object after mutation.
     """
-    # Isolation that the change removes. A Subnet without a setting falls back to that of its Vpc.
+    # Allowlists that the change removes. A Subnet without such a list inherits that of its Vpc.
     inherited = objects.get(Vpc, mutated.spec.vpc) if isinstance(mutated, Subnet) else None
     yield from (Refusal(str(removal)) for removal in find_removed_allowlists(mutated, old, inherited))
 
@@ -75,7 +75,16 @@ def find_warnings(
     yield from routers.warnings(objects, mutated, installation)
     yield from routed_subnets.warnings(objects, mutated, old)
 
-    # The rest by kind. What cannot change later gets its warning only at the creation.
+    yield from _kind_specific_warnings(objects, written, mutated, old, installation)
+
+
+def _kind_specific_warnings(
+    objects: Objects, written: Resource, mutated: Resource, old: Resource | None, installation: Installation
+) -> Iterator[Refusal]:
+    """Yield the warnings that concern only one kind. `written` is the object before mutation, and `old` is
+    None for a creation. A field that cannot change later gets its warning only at the creation.
+    """
+    old_subnet_label = old.subnet if isinstance(old, Namespace) else ""
     match written, mutated:
         case Pod(), Pod() if old is None:
             yield from _warn_of_ineffective_label(mutated)
@@ -83,7 +92,7 @@ def find_warnings(
             yield from _warn_of_deleted_network(objects, mutated)
             yield from client_configuration_warnings.find_warnings(objects, mutated, installation)
             yield from copied_pod_warnings.warn_of_copied_settings(objects, written, mutated, installation)
-            yield from caller_addresses.backend_warnings(objects, mutated, "it is")
+            yield from caller_addresses.backend_warnings(objects, mutated, subject="it is")
         case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(written, old):
             cause = f"init container {address_check.NAME} keeps its image"
             yield Refusal(cause, "new Pods get the one in the chart's value initImage")
@@ -94,7 +103,7 @@ def find_warnings(
         case _, NetworkPolicy():
             yield from map(Refusal, unenforced_part_messages(mutated))
             yield from netpol_snat_warnings.warn_of_unmatched_clients(objects, mutated)
-        case _, Namespace() if mutated.subnet != (old.subnet if isinstance(old, Namespace) else ""):
+        case _, Namespace() if mutated.subnet != old_subnet_label:
             yield from _namespace_warnings(objects, mutated)
         case _, Subnet() if old is None and mutated.name != DEFAULT_SUBNET:
             yield from cluster_cidrs.check_pod_and_node_overlap(
@@ -192,6 +201,7 @@ def _pod_warnings(objects: Objects, written: Pod, mutated: Pod) -> Iterator[Refu
 
 
 def _warn_of_deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
+    """Warn if a new Pod's Subnet or Vpc is being deleted, because the Pod delays that deletion."""
     subnet = subnet_of(objects, pod)
     if subnet is None:
         return
@@ -199,7 +209,7 @@ def _warn_of_deleted_network(objects: Objects, pod: Pod) -> Iterator[Refusal]:
         if network is not None and network.is_deleted:
             cause = f"{network} is being deleted, and stays only while it is in use"
             hint = "for a new network, delete its Pods, wait until it is gone, and create it again"
-            yield Refusal(cause, hint, (network.key,))
+            yield Refusal(cause, hint, because=(network.key,))
             return
 
 
@@ -231,11 +241,13 @@ def _namespace_warnings(objects: Objects, namespace: Namespace) -> Iterator[Refu
     if namespace.subnet == REVOKED:
         return
     key = Key("Subnet", namespace.subnet or DEFAULT_SUBNET)
-    missing = check_exists(objects, f"label {ANNOTATION}subnet", key) if key.name != DEFAULT_SUBNET else None
-    if missing:
-        cause = f"{missing.cause}, so new Pods are refused until it is created"
-        yield Refusal(cause, missing.hint, missing.because)
+    if key.name != DEFAULT_SUBNET:
+        missing = check_exists(objects, f"label {ANNOTATION}subnet", key)
+        if missing:
+            cause = f"{missing.cause}, so new Pods are refused until it is created"
+            yield Refusal(cause, missing.hint, missing.because)
 
+    # A Service keeps its Vpc when the label changes, but new Pods follow the label.
     subnet = objects.get(Subnet, key.name)
     services = [service for service in objects.inside(Service, namespace.name) if service.spec.selector]
     if subnet:

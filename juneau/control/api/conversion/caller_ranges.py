@@ -144,7 +144,9 @@ def find_longest_released_lease(
     released: list[tuple[datetime, AllocationLease]] = []
     for lease in objects.referring(AllocationLease, Key("AllocationPool", POOL)):
         condition = lease.status.condition(RELEASED)
-        released_at = condition.last_transition_time if condition and condition.status == "True" else None
+        if condition is None or condition.status != "True":
+            continue
+        released_at = condition.last_transition_time
         if released_at is None or now - released_at < REUSE_DELAY or not is_lease(lease):
             continue
         if _is_usable(range_in(lease), installation) and not is_held(objects, lease):

@@ -165,7 +165,7 @@ def _ipv4_prefixes(cidrs: tuple[str, ...]) -> Iterator[Prefix]:
         address_range = range_of(cidr)
         if address_range is not None:
             first, last = address_range
-            yield next(split_into_prefixes(first, last, 32))  # the range of a CIDR is exactly one prefix
+            yield next(split_into_prefixes(first, last, bits=32))  # the range of a CIDR is exactly one prefix
 
 
 def _domain_pattern(name: str) -> str:
@@ -231,6 +231,6 @@ def _port_prefixes(protocol: Protocol, transport: ClusterTransport) -> Iterator[
         last = port.range.end
     else:
         first = last = port.number or 0
-    if not 0 < first <= last < 1 << 16:
+    if not 1 <= first <= last <= 65535:
         raise _Unsupported("a destinationPort")
-    return split_into_prefixes(port_number(protocol, first), port_number(protocol, last), 32)
+    return split_into_prefixes(port_number(protocol, first), port_number(protocol, last), bits=32)

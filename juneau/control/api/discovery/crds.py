@@ -94,13 +94,13 @@ def _inlined_schema(model: type[BaseModel], generator: type[GenerateJsonSchema])
     return structure
 
 
-def _without_empty_properties(part: Any) -> Any:
+def _without_empty_properties(node: Any) -> Any:
     """Leave out empty `properties`. The API server drops them, so Argo CD would report a difference."""
-    if not isinstance(part, dict):
-        return part
+    if not isinstance(node, dict):
+        return node
     return {
         key: _without_empty_properties(value)
-        for key, value in part.items()
+        for key, value in node.items()
         if (key, value) != ("properties", {})
     }
 
@@ -162,18 +162,18 @@ class _Described(_Structural):
     default_schema = GenerateJsonSchema.default_schema
 
 
-def _inline_references(part: Any, definitions: Mapping[str, Any]) -> Any:
-    """Replace each `$ref` by what it refers to."""
-    if isinstance(part, list):
-        return [_inline_references(item, definitions) for item in part]
-    if not isinstance(part, dict):
-        return part
-    reference = part.get("$ref")
+def _inline_references(node: Any, definitions: Mapping[str, Any]) -> Any:
+    """Return a part of a JSON schema in which each `$ref` is replaced by its entry of `definitions`."""
+    if isinstance(node, list):
+        return [_inline_references(item, definitions) for item in node]
+    if not isinstance(node, dict):
+        return node
+    reference = node.get("$ref")
     if reference:
         # A reference has the form `#/$defs/NAME`. Keys beside it take precedence over the definition's.
         definition = definitions[reference.rpartition("/")[2]]
-        part = part | {key: value for key, value in definition.items() if key not in part}
-    return {key: _inline_references(value, definitions) for key, value in part.items() if key != "$ref"}
+        node = node | {key: value for key, value in definition.items() if key not in node}
+    return {key: _inline_references(value, definitions) for key, value in node.items() if key != "$ref"}
 
 
 def _field_docstring(model: type[Any], field: str) -> str:

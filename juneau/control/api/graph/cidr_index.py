@@ -89,6 +89,7 @@ class CidrIndex:
         return self._by_place[place].overlapping(cidr) if place in self._by_place else iter(())
 
     def overlapping_in_any_vpc(self, cidr: IPv4Network) -> Iterator[OwnedCidr]:
+        """Yield the CIDRs of all Vpcs that overlap `cidr`."""
         # Only a cluster with `routedCIDRs` needs this index, so it is built at its first use.
         if self._cidrs_of_all_vpcs is None:
             self._cidrs_of_all_vpcs = _SortedCidrs()

@@ -71,7 +71,7 @@ def referenced_keys(resource: Resource) -> Iterator[tuple[Reference, Key]]:
     """
     for reference in _BY_KIND.get(type(resource), ()):
         for name in reference.names(resource):
-            if isinstance(name, Key):
+            if isinstance(name, Key):  # the target may be in another namespace, so the field gives its key
                 yield reference, name
             elif name:  # an optional field that is not set gives ""
                 namespace = resource.namespace if reference.target.namespaced else ""

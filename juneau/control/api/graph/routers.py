@@ -59,4 +59,8 @@ def _pod_endpoints_in_vpc(objects: Objects, service: Service) -> Iterator[tuple[
 
 
 def _ipv4_slices(objects: Objects, service: Service) -> list[EndpointSlice]:
-    return [each for each in objects.referring(EndpointSlice, service) if each.address_type == "IPv4"]
+    return [
+        endpoint_slice
+        for endpoint_slice in objects.referring(EndpointSlice, service)
+        if endpoint_slice.address_type == "IPv4"
+    ]

@@ -101,8 +101,10 @@ def is_recreated_by_controller(resource: Resource, applied_keys: Container[Key])
     if not is_export(resource):
         return False
     if isinstance(resource, Service | EndpointSlice):
-        is_api_server = (resource.namespace, resource.name) == (DEFAULT_NAMESPACE, "kubernetes")
-        return is_api_server or (isinstance(resource, EndpointSlice) and bool(resource.owners))
+        if (resource.namespace, resource.name) == (DEFAULT_NAMESPACE, "kubernetes"):
+            return True  # the API server creates its own Service and EndpointSlice
+        # An EndpointSlice without an owner was written by a user.
+        return isinstance(resource, EndpointSlice) and bool(resource.owners)
     if isinstance(resource, Pod):
         return any(
             _workload_key(resource, owner.kind, owner.name) in applied_keys for owner in resource.owners

@@ -134,6 +134,7 @@ class PodSource(StrictModel):
     """Selects the Pods by their labels."""
 
     def selects(self, pod: Pod) -> bool:
+        """Return whether the Pod is in this source's namespace, and matches its selector."""
         # A later release may allow other interfaces. For those, fail closed and select nothing.
         is_known_interface = self.interface == "eth0"
         return (
