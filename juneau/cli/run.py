@@ -345,9 +345,8 @@ def _network(options: Options) -> Network:
         network = network._replace(capture=_parsed("--capture", [options.capture], _direct)[0])
     for name in sorted({each.pattern for each in network.served} & dict(network.allowed).keys()):
         fail(f"--allow {name}: --serve gives that name the address of a handler (omit one of them)", USAGE)
-    for name in sorted(
-        {each.pattern for each in network.served} & {*(network.keys.hosts if network.keys else ())}
-    ):
+    key_hosts = network.keys.hosts if network.keys else []
+    for name in sorted({each.pattern for each in network.served}.intersection(key_hosts)):
         fail(f"--key for {name}: --serve gives that name the address of a handler (omit one of them)", USAGE)
     for one, other in combinations(network.served, 2):  # two handlers may be for TCP and for UDP
         if one.pattern == other.pattern and (one.local_port or other.local_port):
