@@ -242,7 +242,7 @@ class Sender:
         """
         # As on Linux, only the first retransmission comes early, so that such segments cannot use up all.
         is_first_syn_out = self.timer is RTO and not self.retries
-        if is_first_syn_out and self._settings.syn_retries:
+        if is_first_syn_out and self._settings.syn_retries and self._settings.early_syn_after_reset:
             self.timer_at = min(self.timer_at, now + _SYN_AFTER_STALE_PEER)
 
     def on_simultaneous_open(self) -> None:

@@ -96,6 +96,7 @@ FREEBSD: Final = Profile(
         time_wait_ignores_rst=True,
         time_wait_reuse=False,
         update_fraction=4,
+        early_syn_after_reset=False,
     ),
     symbols=frozenset({"STANDARD"}),
     rcvbuf_in_segments=True,

@@ -8,6 +8,7 @@ from juneau.netstack.events import Accepted, Closed, Connected, Readable
 from juneau.netstack.tcp import State, TcpSettings
 from juneau.netstack.types import MILLISECOND, SECOND, CloseReason, Misuse
 from juneau.testing import packets
+from juneau.testing.packetdrill.platform_profiles import PROFILES
 from tests.netstack.tcp.tcp_kit import (
     NO_TIMESTAMPS,
     OURS,
@@ -85,10 +86,12 @@ def test_a_stale_peer_hastens_only_the_first_retransmission_of_the_syn():
     assert (repeated, conn.state) == ([10 * MILLISECOND], State.SYN_SENT)
 
 
-def test_a_stale_peer_does_not_shorten_a_connect_without_retransmissions():
-    host, peer, conn = syn_sent(adjusted(NO_TIMESTAMPS, syn_retries=0))
+@pytest.mark.parametrize("settings", [adjusted(NO_TIMESTAMPS, syn_retries=0), PROFILES["freebsd"].tcp])
+def test_a_stale_peer_hastens_nothing_without_retransmissions_or_as_freebsd(settings):
+    host, peer, conn = syn_sent(settings)
     peer.inject("A", 0, 9)
-    host.advance(SECOND // 2)
+    assert peer.one().short == ("R", 9, 0, 0)
+    assert host.advance(SECOND // 2) == []
     assert conn.state is State.SYN_SENT
 
 
