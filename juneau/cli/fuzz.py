@@ -12,7 +12,7 @@ import traceback
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import typer
 
@@ -130,6 +130,26 @@ def fuzz(
     run_scripts: Annotated[
         bool, typer.Option(help="Try each finding's script, which runs the program on kernel sockets.")
     ] = True,
+    service_secret: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="The service's Secret: a directory with a file for each key."),
+    ] = None,
+    setting: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FIELD=VALUE", help="A setting of the service, as for `juneau serve`. May be repeated."
+        ),
+    ] = None,
+    service_state: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="In each case, the service's state directory begins as a copy of DIR."
+        ),
+    ] = None,
+    interface: Annotated[
+        Literal["asgi", "wsgi"] | None,
+        typer.Option(help="The interface of a web application whose arguments do not show it."),
+    ] = None,
 ) -> None:
     """Find bugs in a Python server, from one ordinary session, or in a client.
 
@@ -144,6 +164,8 @@ def fuzz(
             USAGE,
         )
     _check_options(strategy, json, junit)
+    if interface is not None:
+        server = f"{server}[{interface}]"
     session = [_message(text) for text in send] if send else None
     budget_s = seconds(budget, "--budget")
     from hypothesis import settings
@@ -183,6 +205,9 @@ def fuzz(
                 tls=tls,
                 check=check,
                 setup=setup,
+                service_secret=service_secret,
+                service_settings=setting,
+                service_state=service_state,
                 skip=skipped,
                 tenants=tenants or None,
                 strict=strict,

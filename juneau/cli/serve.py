@@ -270,12 +270,12 @@ def _in_lab(
     from juneau.lab.lab import Lab
     from juneau.lab.serve_command_manifests import manifests
     from juneau.local import POD
-    from juneau.local.settings import vpc_settings
     from juneau.model import addressing
     from juneau.node.workers.settings import ServiceOptions, normalized
     from juneau.services.hosting.apps import warning_of
     from juneau.services.load import built_in, load_package, own_services, packages
     from juneau.services.runtime.service_host import check
+    from juneau.services.setting_flags import vpc_settings
 
     [package] = packages([reference], installed=False)
     [service] = load_package(package)

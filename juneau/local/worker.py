@@ -28,7 +28,6 @@ from juneau.local import added_hosts, sandbox_warnings
 from juneau.local.node import LocalNode, Loop
 from juneau.local.relay import KernelSocket, Relay, listen
 from juneau.local.sandbox_warnings import SandboxWarnings
-from juneau.local.settings import vpc_settings
 from juneau.model.ids import Protocol, ServiceSpec, VirtualAddr
 from juneau.netstack.aio import monotonic_us
 from juneau.netstack.capture import Capture
@@ -43,6 +42,7 @@ from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.load import ServiceReference, load_package, packages
 from juneau.services.runtime import life_cycle, standalone
 from juneau.services.runtime.programs import StartStopProgram
+from juneau.services.setting_flags import vpc_settings
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from typing import Literal
 import pytest
 from pydantic import SecretStr
 
-from juneau.local.settings import vpc_settings
 from juneau.services import ServiceError, ServiceSettings, VirtualService
+from juneau.services.setting_flags import vpc_settings
 
 SERVICE = """
 from juneau.services import ServiceSettings, VirtualService

@@ -47,9 +47,10 @@ from juneau.testing.fuzz.options import (
 from juneau.testing.fuzz.recording import record
 from juneau.testing.fuzz.report import BugsFound, Finding, Report
 from juneau.testing.fuzz.run import Case
-from juneau.testing.fuzz.script import Function
+from juneau.testing.fuzz.script import Arguments, Function
 from juneau.testing.fuzz.search import Reporting
 from juneau.testing.fuzz.server_search import ServerSearch
+from juneau.testing.fuzz.service_inputs import read_inputs
 from juneau.testing.fuzz.session import Steps, is_valid, messages
 from juneau.testing.fuzz.strategy_search import StrategySearch, errors_of_strategy
 from juneau.testing.fuzz.target import (
@@ -111,6 +112,12 @@ class Options(TypedDict, total=False):
     by returning False."""
     setup: Callable[[Any], object] | str | None
     """A function that gets each `Network` before the server starts, to add hosts that the server needs."""
+    service_secret: str | os.PathLike[str] | None
+    """The Secret of a service: a directory with a file for each key."""
+    service_settings: Collection[str] | None
+    """The settings of a service, each as FIELD=VALUE, like `--setting` of `juneau serve`."""
+    service_state: str | os.PathLike[str] | None
+    """A directory. In each case, the state directory of a service begins as a copy of it."""
     skip: Collection[str]
     """The names of the checks to turn off, from `CHECKS`, such as "leaks"."""
     tenants: bool | None
@@ -394,6 +401,15 @@ def _target(server: Any, options: Options) -> Target:
     real = _real_address(server, tcp)
     tenants = options.get("tenants")
     loaded = load_for_tenants(server, tcp, udp) if tenants else real or load_server(server, tcp, udp)
+    try:
+        inputs = read_inputs(
+            loaded,
+            options.get("service_secret"),
+            options.get("service_settings"),
+            options.get("service_state"),
+        )
+    except ValueError as error:
+        raise FuzzError(str(error)) from None
     target = Target(
         loaded,
         real.port if real else tcp or udp,
@@ -404,6 +420,7 @@ def _target(server: Any, options: Options) -> Target:
         tls if isinstance(tls, ssl.SSLContext) else None,
         load_function(options.get("calls"), "calls", "host", "port"),
         has_tenants=has_own_class(loaded) if tenants is None else tenants,
+        inputs=inputs,
     )
     check_call_runs("setup", target.setup)
     check_call_runs("client", target.client, is_awaited=True)
@@ -411,13 +428,20 @@ def _target(server: Any, options: Options) -> Target:
     return target
 
 
-def _arguments_as_code(server: Any, target: Target, options: Options) -> dict[str, str | Function]:
+def _arguments_as_code(server: Any, target: Target, options: Options) -> Arguments:
     """Return the arguments for the call of `replay` in the test that is generated for a finding, by parameter
-    name. Each is Python source text, or a `Function` that the test imports.
+    name. Each is Python source text, a `Function` that the test imports, or a path.
     """
     given = {"server": server, "tls": target.tls}
     given |= {key: options.get(key) for key in ("client", "calls", "check", "setup", "strict", "tenants")}
-    arguments = {key: _code(key, value) for key, value in given.items() if value}
+    arguments: dict[str, str | Function | Path] = {
+        key: _code(key, value) for key, value in given.items() if value
+    }
+    directories = {"service_secret": target.inputs.secret, "service_state": target.inputs.state}
+    arguments |= {key: path for key, path in directories.items() if path is not None}
+    if target.inputs.settings:
+        arguments["service_settings"] = repr(options["service_settings"])
+
     function = arguments["server"]
     if isinstance(function, Function) and options.get("tcp") and is_handler(server):
         arguments["server"] = function._replace(is_handler=True)

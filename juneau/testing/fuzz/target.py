@@ -10,7 +10,7 @@ import signal
 import ssl
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -20,13 +20,15 @@ from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import KIB, Limits
 from juneau.netstack.types import Link, Misuse, format_ip
-from juneau.services import FunctionService, VirtualService, members
+from juneau.services import FunctionService, VirtualService, members, secret_files
 from juneau.services.framework import STATE_VARIABLE
 from juneau.services.hosting.apps import interface_of, may_return, required_arguments, serve_app
 from juneau.services.hosting.process import prepare
 from juneau.services.load import LoadError, is_program, resolve, service_of
+from juneau.services.setting_flags import vpc_settings
 from juneau.testing.conversation import Conversation
 from juneau.testing.fuzz.report import Report
+from juneau.testing.fuzz.service_inputs import ServiceInputs
 from juneau.testing.fuzz.shared_loopback import SharedLoopback
 from juneau.testing.fuzz.vpcs import Vpcs
 from juneau.testing.network import Host, Network
@@ -82,6 +84,7 @@ class Target:
     """Whether the server answers a datagram from another port, to which the client then sends."""
     has_tenants: bool = False
     """Whether the server is a service that must keep VPCs apart."""
+    inputs: ServiceInputs = field(default_factory=ServiceInputs)
 
 
 def load(what: Any) -> Any:
@@ -171,6 +174,17 @@ class _ServiceNetwork(ServiceNetwork):
     checks_handlers = False
     stall = Network.stall
 
+    def __init__(self, service: VirtualService, inputs: ServiceInputs, **options: Any) -> None:
+        self._inputs = inputs
+        super().__init__(service, secrets=inputs.secrets, **options)
+
+    def _locate_secret(self, key: str) -> Path:
+        # A run's process is killed, so it would leave a temporary copy of the Secret behind.
+        inputs = self._inputs
+        if inputs.secret is not None and self.secrets.get(key) == inputs.secrets.get(key):
+            return secret_files.locate(key, inputs.secret)
+        return super()._locate_secret(key)
+
 
 class _EntropyPerHost(Random):
     """A source of random bytes with a separate sequence for each host.
@@ -236,7 +250,9 @@ class Testbed:
         is_service = isinstance(target.server, VirtualService)
         if is_service:
             options["state_dir"] = os.environ.get(STATE_VARIABLE)
-        self.net = net = _ServiceNetwork(target.server, **options) if is_service else Network(**options)
+            target.inputs.copy_state_to(options["state_dir"])
+        net = _ServiceNetwork(target.server, target.inputs, **options) if is_service else Network(**options)
+        self.net = net
         net.link_type = Link(mtu=MTU, checksum_offload=capture is None)
         net.wire.impairment = LINK
         net.entropy = _EntropyPerHost(seed)
@@ -264,7 +280,9 @@ class Testbed:
             target.setup(net)
         if isinstance(net, ServiceNetwork):
             service = target.server
-            settings = {service.name: {"enabled": True}} if service.settings_class else {}
+            settings = target.inputs.settings or vpc_settings(service, ())
+            if target.inputs.settings and net.view.vpcs:
+                raise FuzzError("--setting: it cannot apply to the VPCs that --setup creates (set it there)")
             if first_vpc and not net.view.vpcs:
                 net.vpc(first_vpc, settings=settings)
             address_of = functools.partial(members.address_of, service)

@@ -226,7 +226,7 @@ class ServiceNetwork(Network):
         cluster = Cluster(
             self._link_local,
             self._read_secret,
-            self._secret_directory.locate,
+            self._locate_secret,
             self._paths,
             self._random_of,
             self._update,
@@ -478,6 +478,9 @@ class ServiceNetwork(Network):
         super()._check_fault(fault)
         if isinstance(fault, Crash) and fault.host in self.nodes and fault.until is not None:
             self.nodes[fault.host]._check_restart(f"inject {fault}")
+
+    def _locate_secret(self, key: str) -> Path:
+        return self._secret_directory.locate(key)
 
     def _read_secret(self, key: str) -> bytes:
         return self.secrets[key] if key in self.secrets else secret_files.missing(key)

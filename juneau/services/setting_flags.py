@@ -1,4 +1,4 @@
-"""The settings of the service that `juneau serve` runs."""
+"""The flag `--setting` of `juneau serve` and `juneau fuzz`."""
 
 from __future__ import annotations
 
