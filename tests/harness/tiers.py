@@ -28,6 +28,7 @@ NEEDS_FULL_SETUP = {
     "docs/test_site.py",
     "e2e",
     "foreign",
+    "lab/test_credential_proxy_clients.py",
     "lab/test_dns_forwarding.py",
     "lab/test_doc_examples.py",
     "lab/test_notes_example.py",
