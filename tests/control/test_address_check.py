@@ -7,7 +7,7 @@ from ipaddress import IPv4Network
 
 import pytest
 
-from juneau.control.api.mutation.address_check import command
+from juneau.control.api.mutation.address_check import check_command
 from juneau.model.tenant_trust import Tenancy
 from tests.control.pod_webhooks import Webhooks
 
@@ -41,7 +41,7 @@ def test_the_command_passes_only_inside_the_subnet(prefix):
     cidr = IPv4Network(f"10.80.201.150/{prefix}", strict=False)
     inside = [cidr[0], "10.80.201.150", cidr[-1]]
     outside = [cidr[0] - 1, cidr[-1] + 1, "110.80.201.150", "fd00::1", ""]
-    assert [address for address in inside + outside if passes(command(cidr), address)] == inside
+    assert [address for address in inside + outside if passes(check_command(cidr), address)] == inside
 
 
 def test_strict_tenancy_alone_adds_the_record_but_no_container():

@@ -55,7 +55,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import PROTECTED
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.mutation.keep_injected_fields import keep_additions
-from juneau.control.api.mutation.pod_subnet_and_dns import missing_address, mutate_pod
+from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod, why_pod_must_wait
 from juneau.control.api.mutation.restored_route_tables import without_earlier_owner
 from juneau.control.api.mutation.service_labels import mutate_service
 from juneau.control.api.resources import (
@@ -138,7 +138,7 @@ class Admission:
         """Return why the creation of `new` must wait for juneau's controllers, or "" if it need not. Only a
         Pod can have to wait: for an address that its mutation needs from the status of its Subnet.
         """
-        return missing_address(objects, new, self._installation) if isinstance(new, Pod) else ""
+        return why_pod_must_wait(objects, new, self._installation) if isinstance(new, Pod) else ""
 
     def _mutate(self, objects: Objects, new: Resource, old: Resource | None) -> Resource:
         """Return `new` with what juneau adds to an object of its kind. `old` is None for a creation."""

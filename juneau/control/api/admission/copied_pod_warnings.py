@@ -94,7 +94,9 @@ def _copied_dns_messages(
 
     # The first search domain that juneau sets is NAMESPACE.svc.DOMAIN.
     namespace = next(iter(config.searches), "").partition(".")[0]
-    if namespace != pod.namespace and config.searches[:3] == pod_subnet_and_dns.searches(namespace, domain):
+    if namespace != pod.namespace and config.searches[:3] == pod_subnet_and_dns.cluster_search_domains(
+        namespace, domain
+    ):
         yield f"dnsConfig.searches: short names resolve in namespace {namespace}, not to {pod.namespace}"
 
 
@@ -116,7 +118,7 @@ def _copied_variable_messages(
         unexplained = {(v.name, v.value) for v in env if "{" in service.pod_env.get(v.name, "")}
         for _, text in sorted(unexplained)[:_MAX_VALUES]:
             for subnet in _possible_origin_subnets(objects, pod_subnet, text):
-                generated = pod_subnet_and_dns.variables(service, subnet, installation.domain)
+                generated = pod_subnet_and_dns.service_variables(service, subnet, installation.domain)
                 from_this_subnet = unexplained & generated.items()
                 if not from_this_subnet:
                     continue

@@ -179,7 +179,7 @@ def _pod_warnings(objects: Objects, written: Pod, mutated: Pod) -> Iterator[Refu
         )
 
     # The kubelet calls probes from the node's network, which has no route into the Vpc.
-    for host in probe_finder.hosts(mutated.to_json().get("spec", {})):
+    for host in probe_finder.explicit_hosts(mutated.to_json().get("spec", {})):
         with suppress(ValueError):  # a name, which the node resolves
             for owned in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
                 vpc = Key("Vpc", owned.vpc)  # the Subnet may be another tenant's

@@ -27,17 +27,18 @@ from juneau.control.api.resources import Subnet, Vpc
 
 def with_emptied_maps(new: Vpc | Subnet, old: Vpc | Subnet) -> Vpc | Subnet:
     """Return `new` with an empty map for each null in its settings where `old` has a map with entries."""
-    settings = _restored(new.spec.virtual_services, old.spec.virtual_services)
+    settings = _with_nulls_as_empty_maps(new.spec.virtual_services, old.spec.virtual_services)
     if settings == new.spec.virtual_services:
         return new
     return new.model_copy(update={"spec": new.spec.model_copy(update={"virtual_services": settings})})
 
 
-def _restored(new: Any, old: Any) -> Any:
+def _with_nulls_as_empty_maps(new: Any, old: Any) -> Any:
+    """Return the JSON value `new`, with {} for each null at whose path `old` has a map with entries."""
     if not isinstance(old, dict) or not old:
         return new
     if new is None:
         return {}
     if not isinstance(new, dict):  # lists too, because server-side apply replaces them as a whole
         return new
-    return {key: _restored(value, old.get(key)) for key, value in new.items()}
+    return {key: _with_nulls_as_empty_maps(value, old.get(key)) for key, value in new.items()}

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation import address_check, node_placement, pod_config_files, pod_subnet_and_dns
-from juneau.control.api.resources import ANNOTATION, Container, Pod, Subnet
+from juneau.control.api.resources import ANNOTATION, Container, EnvVar, Pod, Subnet
 
 _T = TypeVar("_T")
 _M = TypeVar("_M", bound=BaseModel)
@@ -29,7 +29,7 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
         return pod
     if not pod.metadata.annotation("subnet"):
         pod = pod.with_metadata(annotations=pod.metadata.annotations | {f"{ANNOTATION}subnet": subnet.name})
-    pod = address_check.with_record(pod, address_check.recorded_cidr(old))
+    pod = address_check.with_recorded_cidr(pod, address_check.recorded_cidr(old))
     if pod.spec != old.spec:
         pod = _with_spec_additions(pod, old, subnet, installation)
     if pod_config_files.is_safe_to_evict(old):
@@ -38,37 +38,48 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
 
 
 def _with_spec_additions(pod: Pod, old: Pod, subnet: Subnet, installation: Installation) -> Pod:
-    ours = {
+    """Return `pod`, which is to replace `old`, with what juneau has added to the spec of `old`: variables,
+    mounts, volumes, init containers, DNS settings and node affinity.
+    """
+    our_variables = {
         variable
         for service in installation.services
-        for variable in pod_subnet_and_dns.variables(service, subnet, installation.domain).items()
+        for variable in pod_subnet_and_dns.service_variables(service, subnet, installation.domain).items()
     }
-    before = {each.name: each for each in (*old.spec.init_containers, *old.spec.containers)}
+    old_containers = {c.name: c for c in (*old.spec.init_containers, *old.spec.containers)}
 
-    def restored(container: Container) -> Container:
-        earlier = before.pop(container.name, container)  # `pop`: duplicate names are not validated yet
-        env = _kept(container.env, earlier.env, lambda each: pod_subnet_and_dns.is_injected(each, ours))
-        mounts = _kept(container.volume_mounts, earlier.volume_mounts, pod_config_files.is_ours)
-        return _with(container, env=env, volume_mounts=mounts)
+    def is_our_variable(variable: EnvVar) -> bool:
+        return pod_subnet_and_dns.is_injected(variable, our_variables)
 
-    first = list(map(restored, pod.spec.init_containers))
-    added = (address_check.container_of(old.spec), pod_config_files.writer_of(old.spec))
-    for container in filter(None, added):
-        # It may have changed, which the admission rules and the API server judge.
-        given = next((each for each in first if each.name == container.name), container)
-        first = [each for each in first if each is not given]
-        first.insert(old.spec.init_containers.index(container), given)
-    spec = _with(
+    def with_our_env_and_mounts(container: Container) -> Container:
+        # Names are not validated yet. With `pop`, only the first container of a name gets the additions.
+        old_container = old_containers.pop(container.name, container)
+        env = _with_our_items_kept(container.env, old_container.env, is_our_variable)
+        mounts = _with_our_items_kept(
+            container.volume_mounts, old_container.volume_mounts, pod_config_files.is_ours
+        )
+        return _copy_with(container, env=env, volume_mounts=mounts)
+
+    # Put juneau's init containers back at their old positions.
+    init_containers = list(map(with_our_env_and_mounts, pod.spec.init_containers))
+    our_init_containers = (address_check.container_of(old.spec), pod_config_files.writer_of(old.spec))
+    for stored in filter(None, our_init_containers):
+        # If the update has this container, keep its version. The admission rules and the API server judge it.
+        current = next((c for c in init_containers if c.name == stored.name), stored)
+        init_containers = [c for c in init_containers if c is not current]
+        init_containers.insert(old.spec.init_containers.index(stored), current)
+
+    spec = _copy_with(
         pod.spec,
-        init_containers=first,
-        containers=list(map(restored, pod.spec.containers)),
-        volumes=_kept(pod.spec.volumes, old.spec.volumes, pod_config_files.is_ours),
-        **_dns(pod, old, pod_subnet_and_dns.dns_server(subnet), installation.domain),
+        init_containers=init_containers,
+        containers=list(map(with_our_env_and_mounts, pod.spec.containers)),
+        volumes=_with_our_items_kept(pod.spec.volumes, old.spec.volumes, pod_config_files.is_ours),
+        **_restored_dns_fields(pod, old, pod_subnet_and_dns.dns_server(subnet), installation.domain),
     )
-    return pod.model_copy(update={"spec": node_placement.kept(spec, old.spec)})
+    return pod.model_copy(update={"spec": node_placement.with_placement_kept(spec, old.spec)})
 
 
-def _dns(pod: Pod, old: Pod, server: str, domain: str) -> dict[str, Any]:
+def _restored_dns_fields(pod: Pod, old: Pod, server: str, domain: str) -> dict[str, Any]:
     """Return the values of `dns_policy` and `dns_config` for `pod` that restore what juneau has added to
     `old`, or {} if there is nothing to restore. `server` is the Subnet's DNS address, and `domain` is the
     cluster's.
@@ -76,27 +87,31 @@ def _dns(pod: Pod, old: Pod, server: str, domain: str) -> dict[str, Any]:
     Nameservers, searches and options are restored separately, because a patch may have reset only some of
     them to what the manifest says. One that the author has changed is not restored.
     """
-    given = pod.spec.dns_config
-    earlier = old.spec.dns_config
-    was_added = old.spec.dns_policy == "None" and earlier.nameservers[:1] == [server]
+    new_config = pod.spec.dns_config
+    old_config = old.spec.dns_config
+    was_added = old.spec.dns_policy == "None" and old_config.nameservers[:1] == [server]
     if not was_added or pod.spec.dns_policy not in ("None", *pod_subnet_and_dns.CLUSTER_FIRST):
         return {}
-    completed = pod_subnet_and_dns.cluster_first(pod, server, domain)
+
+    # The author has not changed a field if mutating the new Pod would give the value that the old Pod has.
+    as_if_mutated = pod_subnet_and_dns.cluster_first_dns_config(pod, server, domain)
     fields = ("nameservers", "searches", "options")
-    same = {
-        name: getattr(earlier, name) for name in fields if getattr(completed, name) == getattr(earlier, name)
+    unchanged = {
+        name: getattr(old_config, name)
+        for name in fields
+        if getattr(as_if_mutated, name) == getattr(old_config, name)
     }
-    return {"dns_policy": "None", "dns_config": _with(given, **same)}
+    return {"dns_policy": "None", "dns_config": _copy_with(new_config, **unchanged)}
 
 
-def _kept(new: list[_T], old: list[_T], is_ours: Callable[[_T], bool]) -> list[_T]:
+def _with_our_items_kept(new: list[_T], old: list[_T], is_ours: Callable[[_T], bool]) -> list[_T]:
     """Return `old` if the lists differ only in the items that juneau has added, and otherwise `new`."""
-    written_now = [each for each in new if not is_ours(each)]
-    written_before = [each for each in old if not is_ours(each)]
+    written_now = [item for item in new if not is_ours(item)]
+    written_before = [item for item in old if not is_ours(item)]
     return old if written_now == written_before else new
 
 
-def _with(model: _M, **fields: Any) -> _M:
+def _copy_with(model: _M, **fields: Any) -> _M:
     """Return a copy of `model` with these fields. Only those that differ are set, so that the others stay out
     of the JSON.
     """

@@ -17,8 +17,8 @@ from juneau.control.api.resources.core import NODE_ABSENT, NODE_READY
 _Term: TypeAlias = dict[str, Any]
 
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
-_HINT: Final = {"key": NODE_ABSENT, "operator": "DoesNotExist"}
-_ONLY_HINT: Final[_Term] = {"matchExpressions": [_HINT]}
+_NOT_ABSENT: Final = {"key": NODE_ABSENT, "operator": "DoesNotExist"}
+_NOT_ABSENT_TERM: Final[_Term] = {"matchExpressions": [_NOT_ABSENT]}
 _ANY_POD: Final[_Term] = {"labelSelector": {}}
 """A Pod affinity term that selects all Pods of the namespace. The scheduler also places the first Pod,
 because it matches itself.
@@ -26,96 +26,111 @@ because it matches itself.
 
 
 def on_ready_node(spec: PodSpec) -> PodSpec:
-    """Return the spec with a required node affinity that excludes Nodes with the label NODE_ABSENT."""
+    """Return the spec with a required node affinity that excludes Nodes with the label NODE_ABSENT, which the
+    controller puts on nodes without juneau.
+    """
     terms = node_terms(spec)
     if terms is None:
-        return _with_node_terms(spec, [_ONLY_HINT])
+        return _with_node_terms(spec, [_NOT_ABSENT_TERM])
 
     # A later webhook may have added terms after our first call. Ours matches nearly all nodes, so it would
     # cancel them.
-    other_terms = [term for term in terms if term != _ONLY_HINT]
+    other_terms = [term for term in terms if term != _NOT_ABSENT_TERM]
     if other_terms:
         terms = other_terms
 
-    # A node need only match one term, so each gets the hint.
-    return _with_node_terms(spec, [_with_hint(term, len(_expressions(term))) for term in terms])
+    # A node need only match one term, so each gets our expression, at its end.
+    return _with_node_terms(
+        spec, [_with_our_expression(term, len(_match_expressions(term))) for term in terms]
+    )
 
 
 def with_earlier_affinity(spec: PodSpec) -> PodSpec:
-    """Return the spec with the Pod affinity that the policy and the webhooks of 0.6.0 expect.
+    """Return the spec with the Pod affinity by which juneau 0.6.0 kept Pods off nodes without juneau. The
+    admission policy and the webhooks of that release still expect it.
 
     Its topology key is the label NODE_READY, so the scheduler rejects nodes without that label.
     """
-    terms = _pod_terms(spec)
+    terms = _pod_affinity_terms(spec)
     if any(map(_is_earlier_term, terms)):
         return spec
 
     # The scheduler looks for Pods that match all required terms, so ours must not select fewer than these.
     selection = terms[0] if terms else _ANY_POD
-    return _with_required(spec, "podAffinity", [*terms, selection | {"topologyKey": NODE_READY}])
+    return _with_required_affinity(spec, "podAffinity", [*terms, selection | {"topologyKey": NODE_READY}])
 
 
-def kept(spec: PodSpec, old: PodSpec) -> PodSpec:
+def with_placement_kept(spec: PodSpec, old: PodSpec) -> PodSpec:
     """Return `spec`, which is to replace `old`, with what any release has added to `old` for placement."""
     if NODE_READY in old.node_labels:  # from a release before 0.6.0
         spec = spec.on_ready_node()
 
-    old_terms = _pod_terms(old)
+    # Release 0.6.0 added a Pod affinity term. Restore it if the author's own terms are unchanged.
+    old_terms = _pod_affinity_terms(old)
     authors_terms = [term for term in old_terms if not _is_earlier_term(term)]
-    if old_terms != authors_terms and _pod_terms(spec) == authors_terms:
-        spec = _with_required(spec, "podAffinity", old_terms)
+    if old_terms != authors_terms and _pod_affinity_terms(spec) == authors_terms:
+        spec = _with_required_affinity(spec, "podAffinity", old_terms)
 
-    return _with_hints_of(spec, node_terms(old) or [])
+    # Later releases add an expression to the node affinity.
+    return _with_our_expressions_of(spec, node_terms(old) or [])
 
 
 def node_terms(spec: PodSpec) -> list[_Term] | None:
     """Return the terms of the required node affinity, or None if the Pod has none."""
-    required = _required(spec, "nodeAffinity")
+    required = _required_affinity(spec, "nodeAffinity")
     if required is None:
         return None
     return required.get("nodeSelectorTerms") or []
 
 
-def _with_hints_of(spec: PodSpec, old_terms: list[_Term]) -> PodSpec:
+def _with_our_expressions_of(spec: PodSpec, old_terms: list[_Term]) -> PodSpec:
+    """Return the spec with the expression that excludes nodes without juneau in each node affinity term that
+    has it in `old_terms`. If the number of terms has changed, the spec is left as it is.
+    """
     terms = node_terms(spec)
-    if terms is None and old_terms == [_ONLY_HINT]:
+    if terms is None and old_terms == [_NOT_ABSENT_TERM]:  # the whole affinity was ours
         return _with_node_terms(spec, old_terms)
     if terms is None or len(terms) != len(old_terms):
         return spec
 
-    # The terms of a Pod with a scheduling gate may grow, but only at their end. So each hint keeps its place.
+    # The terms of a Pod with a scheduling gate may grow, but only at their end. So our expression keeps its
+    # position in each term.
     restored = []
     for term, old_term in zip(terms, old_terms, strict=True):
-        if _HINT in _expressions(old_term):
-            restored.append(_with_hint(term, _expressions(old_term).index(_HINT)))
+        if _NOT_ABSENT in _match_expressions(old_term):
+            restored.append(_with_our_expression(term, _match_expressions(old_term).index(_NOT_ABSENT)))
         else:
             restored.append(term)
     return _with_node_terms(spec, restored)
 
 
-def _with_hint(term: _Term, position: int) -> _Term:
-    expressions = _expressions(term)
+def _with_our_expression(term: _Term, position: int) -> _Term:
+    """Return a node affinity term with the expression that excludes nodes without juneau, inserted at
+    `position`.
+    """
+    expressions = _match_expressions(term)
 
-    # An empty term matches no node. With the hint, it would match nearly all.
+    # An empty term matches no node. With our expression, it would match nearly all.
     is_empty = not expressions and not term.get("matchFields")
-    if is_empty or _HINT in expressions:
+    if is_empty or _NOT_ABSENT in expressions:
         return term
-    return term | {"matchExpressions": [*expressions[:position], _HINT, *expressions[position:]]}
+    return term | {"matchExpressions": [*expressions[:position], _NOT_ABSENT, *expressions[position:]]}
 
 
-def _expressions(term: _Term) -> list[dict[str, Any]]:
+def _match_expressions(term: _Term) -> list[dict[str, Any]]:
     return term.get("matchExpressions") or []
 
 
 def _with_node_terms(spec: PodSpec, terms: list[_Term]) -> PodSpec:
-    return _with_required(spec, "nodeAffinity", {"nodeSelectorTerms": terms})
+    return _with_required_affinity(spec, "nodeAffinity", {"nodeSelectorTerms": terms})
 
 
-def _pod_terms(spec: PodSpec) -> list[_Term]:
-    return _required(spec, "podAffinity") or []
+def _pod_affinity_terms(spec: PodSpec) -> list[_Term]:
+    return _required_affinity(spec, "podAffinity") or []
 
 
 def _is_earlier_term(term: _Term) -> bool:
+    """Return whether juneau 0.6.0 has added this Pod affinity term, to keep the Pod on nodes with juneau."""
     return term.get("topologyKey") == NODE_READY
 
 
@@ -126,11 +141,13 @@ def _affinity(spec: PodSpec) -> dict[str, Any]:
     return (spec.model_extra or {}).get("affinity") or {}
 
 
-def _required(spec: PodSpec, kind: str) -> Any:
+def _required_affinity(spec: PodSpec, kind: str) -> Any:
+    """Return the required part of the Pod's "nodeAffinity" or "podAffinity", or None if it has none."""
     return (_affinity(spec).get(kind) or {}).get(_REQUIRED)
 
 
-def _with_required(spec: PodSpec, kind: str, required: Any) -> PodSpec:
+def _with_required_affinity(spec: PodSpec, kind: str, required: Any) -> PodSpec:
+    """Return the spec with `required` as the required part of its "nodeAffinity" or "podAffinity"."""
     affinity = _affinity(spec)
     rules = (affinity.get(kind) or {}) | {_REQUIRED: required}
     return spec.model_copy(update={"affinity": affinity | {kind: rules}})

@@ -43,7 +43,7 @@ _PRINT_PUBLIC_CAS: Final = (
     " needs (set the chart value initImage to an image with the public CAs)' >&2; exit 1; }; echo; }"
 )
 """Without the public CAs the Pod does not start, because its programs would trust no public server."""
-_RESTRICTED: Final = {
+_RESTRICTED_CONTEXT: Final = {
     "runAsUser": 65534,
     "runAsGroup": 65534,
     "runAsNonRoot": True,
@@ -55,14 +55,15 @@ _RESTRICTED: Final = {
 """The security context of the init container. Every namespace allows it, even if its Pod Security Standard is
 `restricted`.
 """
-_SHARED: Final = ("cpu", "memory", "ephemeral-storage")
+_COPIED_RESOURCES: Final = ("cpu", "memory", "ephemeral-storage")
 """The names of the resources whose requests and limits the init container copies from the Pod's first
 container. Devices are left out, because it needs none.
 """
 
 
-def is_ours(part: Volume | VolumeMount) -> bool:
-    return _is_our_name(part.name)
+def is_ours(volume_or_mount: Volume | VolumeMount) -> bool:
+    """Return whether juneau has added this volume or mount, for the files of virtual services."""
+    return _is_our_name(volume_or_mount.name)
 
 
 def _is_our_name(volume: str) -> bool:
@@ -92,9 +93,11 @@ def is_safe_to_evict(pod: Pod) -> bool:
 
 
 def writer_of(spec: PodSpec) -> Container | None:
-    """Return the init container that juneau has added, or None."""
-    named = (each for each in spec.init_containers if each.name == WRITER)
-    return next((each for each in named if any(map(is_ours, each.volume_mounts))), None)
+    """Return the init container that juneau has added to write files, or None. A container of that name which
+    mounts none of our volumes is the author's.
+    """
+    named = (container for container in spec.init_containers if container.name == WRITER)
+    return next((container for container in named if any(map(is_ours, container.volume_mounts))), None)
 
 
 def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installation) -> PodSpec:
@@ -105,8 +108,12 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     webhook.
     """
     writer = writer_of(spec)
-    if writer is None and (not files or any(each.name == WRITER for each in spec.init_containers)):
-        return spec
+    if writer is None:
+        is_name_taken = any(container.name == WRITER for container in spec.init_containers)
+        if is_name_taken or not files:
+            return spec
+
+    # Each directory gets a volume, and each file a shell command that writes it into that volume.
     commands: list[str] = []
     volumes: dict[str, str] = {}
     """The name of the volume for each directory."""
@@ -123,20 +130,34 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
             commands.append(f"{{ rmdir {target} 2>/dev/null || true; }}")
         commands.append(f"{_print_command(text)} > {target}")
 
-    first = [_with_mounts(each, volumes, ca_mounts) for each in spec.init_containers if each is not writer]
-    if files:  # other webhooks may have changed an earlier writer, for example its image
-        writer = (writer or init_container(WRITER, spec, installation)).model_copy(
-            update={"command": ["sh", "-c", " && ".join(commands)]}
-        )
+    init_containers = [
+        _with_mounts(container, volumes, ca_mounts)
+        for container in spec.init_containers
+        if container is not writer
+    ]
+    if files:
+        # An earlier writer is reused, because other webhooks may have changed it, for example its image.
+        writer = writer or init_container(WRITER, spec, installation)
+        writer = writer.model_copy(update={"command": ["sh", "-c", " && ".join(commands)]})
         if writer.image == INIT_IMAGE and any(PUBLIC_CAS in text for text in files.values()):
-            writer = writer.model_copy(update={"image": _IMAGE_WITH_CAS})
-        first.insert(0, _with_mounts(writer, {f"/{volume}": volume for volume in volumes.values()}))
-    have = {each.name for each in spec.volumes}
-    kept = [each for each in spec.volumes if not is_ours(each) or each.name in volumes.values()]
-    added = [Volume(name=volume, empty_dir={}) for volume in volumes.values() if volume not in have]
-    containers = [_with_mounts(each, volumes, ca_mounts) for each in spec.containers]
+            writer = writer.model_copy(update={"image": _IMAGE_WITH_CAS})  # the default image has no CAs
+        init_containers.insert(0, _with_mounts(writer, {f"/{volume}": volume for volume in volumes.values()}))
+
+    # Remove our volumes that no file needs any more, and add the missing ones.
+    existing_names = {volume.name for volume in spec.volumes}
+    kept_volumes = [
+        volume for volume in spec.volumes if not is_ours(volume) or volume.name in volumes.values()
+    ]
+    added_volumes = [
+        Volume(name=volume, empty_dir={}) for volume in volumes.values() if volume not in existing_names
+    ]
+    containers = [_with_mounts(container, volumes, ca_mounts) for container in spec.containers]
     return spec.model_copy(
-        update={"init_containers": first, "containers": containers, "volumes": kept + added}
+        update={
+            "init_containers": init_containers,
+            "containers": containers,
+            "volumes": kept_volumes + added_volumes,
+        }
     )
 
 
@@ -159,12 +180,13 @@ def init_container(name: str, spec: PodSpec, installation: Installation) -> Cont
     class and its effective requests, because those of an init container count only if they exceed the
     containers' sum. On a cluster, the webhook then lowers them: see webhooks/init_container_size.py.
     """
-    own = next(((each.model_extra or {}).get("resources") for each in spec.containers), None) or {}
+    first_container_fields = (spec.containers[0].model_extra or {}) if spec.containers else {}
+    first_resources = first_container_fields.get("resources") or {}
     resources = {}
     for bound in ("requests", "limits"):
-        amounts = own.get(bound)
+        amounts = first_resources.get(bound)
         if amounts:
-            resources[bound] = {key: amounts[key] for key in _SHARED if key in amounts}
+            resources[bound] = {key: amounts[key] for key in _COPIED_RESOURCES if key in amounts}
 
     fields = {
         "name": name,
@@ -178,13 +200,15 @@ def init_container(name: str, spec: PodSpec, installation: Installation) -> Cont
 
 
 def _security_context(spec: PodSpec) -> dict[str, object]:
-    """Return `_RESTRICTED` with the user and group of the Pod's first container, unless they are root's. A
-    cluster's policy may allow a namespace only some ids.
+    """Return `_RESTRICTED_CONTEXT` with the user and group of the Pod's first container, unless they are
+    root's. A cluster's policy may allow a namespace only some ids.
     """
-    context = dict(_RESTRICTED)
-    for part in (spec, *spec.containers[:1]):
-        given = (part.model_extra or {}).get("securityContext") or {}
-        context |= {key: given[key] for key in ("runAsUser", "runAsGroup") if given.get(key)}
+    context = dict(_RESTRICTED_CONTEXT)
+
+    # The container's ids override the Pod's. `written.get` is false for root's id 0, which is thus skipped.
+    for pod_or_container in (spec, *spec.containers[:1]):
+        written = (pod_or_container.model_extra or {}).get("securityContext") or {}
+        context |= {key: written[key] for key in ("runAsUser", "runAsGroup") if written.get(key)}
     return context
 
 
@@ -195,13 +219,17 @@ def _with_mounts(
     the name of its volume, and `file_mounts` go on top of those. A path at or below one of the container's
     own mounts is skipped, because juneau's volume would hide the files that the author has mounted there.
     """
-    own = [PurePosixPath(mount.mount_path) for mount in container.volume_mounts if not is_ours(mount)]
+    authors_paths = [
+        PurePosixPath(mount.mount_path) for mount in container.volume_mounts if not is_ours(mount)
+    ]
     directory_mounts = [VolumeMount(name=volume, mount_path=path) for path, volume in volumes.items()]
-    wanted = [
+    our_mounts = [
         mount
         for mount in (*directory_mounts, *file_mounts)
-        if not any(map(PurePosixPath(mount.mount_path).is_relative_to, own))
+        if not any(map(PurePosixPath(mount.mount_path).is_relative_to, authors_paths))
     ]
-    kept = [mount for mount in container.volume_mounts if not is_ours(mount) or mount in wanted]
-    mounts = kept + [mount for mount in wanted if mount not in kept]
+
+    # Mounts that are already there keep their order, so that a second mutation changes nothing.
+    kept = [mount for mount in container.volume_mounts if not is_ours(mount) or mount in our_mounts]
+    mounts = kept + [mount for mount in our_mounts if mount not in kept]
     return container.model_copy(update={"volume_mounts": mounts})

@@ -10,7 +10,7 @@ from juneau.model import probe_ports
 
 _PROBES: Final = ("startupProbe", "livenessProbe", "readinessProbe")
 _HOOKS: Final = ("postStart", "preStop")
-_CALLS: Final = ("httpGet", "tcpSocket", "grpc")
+_NETWORK_HANDLERS: Final = ("httpGet", "tcpSocket", "grpc")
 
 
 def calls(spec: Mapping[str, Any]) -> Iterator[tuple[dict[str, Any], int]]:
@@ -18,11 +18,14 @@ def calls(spec: Mapping[str, Any]) -> Iterator[tuple[dict[str, Any], int]]:
     Pod itself, with its port number. A handler that names a host, or a port name that its container lacks, is
     skipped.
     """
-    for container, call in _all(spec):
-        named = {port.get("name"): port["containerPort"] for port in container.get("ports", ())}
-        port = named.get(str(call.get("port")), call.get("port"))  # a lab does not check probes
-        if isinstance(port, int) and not call.get("host"):  # an undeclared port name is skipped
-            yield call, port
+    for container, handler in _network_handlers(spec):
+        if handler.get("host"):
+            continue
+        ports_by_name = {port.get("name"): port["containerPort"] for port in container.get("ports", ())}
+        written_port = handler.get("port")  # of any type, because a lab does not validate probes
+        number = ports_by_name.get(str(written_port), written_port)
+        if isinstance(number, int):  # otherwise it is a name that the container lacks
+            yield handler, number
 
 
 def undeclared_probe_ports(pod: Pod) -> set[int]:
@@ -34,16 +37,21 @@ def undeclared_probe_ports(pod: Pod) -> set[int]:
     return {port for _, port in calls(pod.to_json().get("spec", {})) if port in probe_ports.ALL} - declared
 
 
-def hosts(spec: Mapping[str, Any]) -> list[str]:
+def explicit_hosts(spec: Mapping[str, Any]) -> list[str]:
     """Return the hosts that probes and hooks name explicitly, instead of calling the Pod itself."""
-    return list(dict.fromkeys(str(call["host"]) for _, call in _all(spec) if call.get("host")))
+    return list(
+        dict.fromkeys(str(handler["host"]) for _, handler in _network_handlers(spec) if handler.get("host"))
+    )
 
 
-def _all(spec: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], dict[str, Any]]]:
+def _network_handlers(spec: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], dict[str, Any]]]:
+    """Yield each `httpGet`, `tcpSocket` or `grpc` handler in the JSON of a Pod's spec, preceded by its
+    container.
+    """
     for container in (*spec.get("initContainers", ()), *spec.get("containers", ())):
         hooks = container.get("lifecycle") or {}
-        for found in (*map(container.get, _PROBES), *map(hooks.get, _HOOKS)):
-            for kind in _CALLS:
-                call = (found or {}).get(kind)
-                if isinstance(call, dict):
-                    yield container, call
+        for probe_or_hook in (*map(container.get, _PROBES), *map(hooks.get, _HOOKS)):
+            for kind in _NETWORK_HANDLERS:
+                handler = (probe_or_hook or {}).get(kind)
+                if isinstance(handler, dict):
+                    yield container, handler

@@ -11,22 +11,24 @@ from juneau.control.api.resources import Key, Resource, RouteTable, TransitGatew
 
 
 def without_earlier_owner(objects: Objects, new: Resource, old: Resource | None) -> Resource:
-    """Return `new` without its owner reference, if it is a restored main table whose owner is missing or has
-    another uid by now. In an update, it gets the owner references of `old` instead.
-
-    A webhook's cache may lack an owner that is new. So what controllers write is left alone: a new table
-    without routes, and the adoption of a table.
+    """Return a main route table that is restored from a backup without its stale owner reference, for which
+    the garbage collector would delete it. In an update, it gets the owner references of `old` instead. Any
+    other object is returned unchanged.
     """
     if not isinstance(new, RouteTable | TransitGatewayRouteTable):
         return new
-    if old is None:
-        if not new.spec.routes:
-            return new
-    elif not old.owners or old.owners == new.owners:
+
+    # A webhook's cache may lack an owner that is new. So what controllers write is left alone: a new table
+    # without routes, and the adoption of a table that had no owner.
+    if old is None and not new.spec.routes:
         return new
-    for owner in new.owners:
-        if owner.kind in ("Vpc", "TransitGateway") and owner.name == new.name:
-            found = objects.at(Key(owner.kind, owner.name))
-            if found is None or found.metadata.uid != owner.uid:
+    if old is not None and (not old.owners or old.owners == new.owners):
+        return new
+
+    for reference in new.owners:
+        is_main_table = reference.kind in ("Vpc", "TransitGateway") and reference.name == new.name
+        if is_main_table:
+            owner = objects.at(Key(reference.kind, reference.name))
+            if owner is None or owner.metadata.uid != reference.uid:
                 return new.with_metadata(owner_references=old.owners if old else ())
     return new

@@ -17,34 +17,56 @@ from juneau.model.tenant_trust import TRUSTING, Tenancy
 
 PROXY_NAME: Final = "service.kubernetes.io/service-proxy-name"
 """The label that makes kube-proxy ignore a Service."""
-_OURS: Final = "juneau"
+_OUR_PROXY_NAME: Final = "juneau"
 
 
 def mutate_service(
     objects: Objects, service: Service, old: Resource | None, tenancy: Tenancy = TRUSTING
 ) -> Service:
-    """Return the Service as it should be stored, with the Vpc that it inherits from its namespace, if any.
-
-    In a Vpc other than `default`, it gets the labels `service-proxy-name`, for kube-proxy, and `in-vpc`, with
-    the Vpc's name; elsewhere juneau's labels are removed. An author's own proxy name is kept, except in a Vpc
-    under strict tenancy. `in-vpc` is left out while the Service names its Vpc by a Subnet that does not exist
-    yet. It is not added to an existing Service that lacks it for another reason.
+    """Return the Service as it should be stored: with the Vpc that it inherits from its namespace, if any,
+    and with juneau's labels only if it is in a Vpc other than `default`.
     """
-    before = old if isinstance(old, Service) else None
-    service = with_vpc(objects, _annotated(service, _unwritten_vpc(objects, service, before)))
-    labels = service.metadata.labels
-    if service.vpc != DEFAULT_VPC:
-        # Strict tenancy overrides the author's proxy name: that proxy would serve it in the cluster network.
-        wanted = labels | {PROXY_NAME: _OURS} if tenancy.strict else {PROXY_NAME: _OURS, **labels}
-        if service.awaited_subnet:
-            wanted.pop(VPC_LABEL, None)
-        # When an EndpointSlice gets the label later, nodes may lose its backends for a moment.
-        elif before is None or before.awaited_subnet or VPC_LABEL in before.metadata.labels | labels:
-            wanted[VPC_LABEL] = vpc_label_value(service.vpc)
+    old_service = old if isinstance(old, Service) else None
+    service = _with_vpc_annotation(service, _default_vpc_annotation(objects, service, old_service))
+    service = with_vpc(objects, service)
+
+    if service.vpc == DEFAULT_VPC:
+        labels = _without_our_labels(service.metadata.labels)
     else:
-        wanted = {key: value for key, value in labels.items() if (key, value) != (PROXY_NAME, _OURS)}
-        wanted.pop(VPC_LABEL, None)
-    return service if wanted == labels else service.with_metadata(labels=wanted)
+        labels = _labels_in_vpc(service, old_service, tenancy)
+    return service if labels == service.metadata.labels else service.with_metadata(labels=labels)
+
+
+def _without_our_labels(labels: dict[str, str]) -> dict[str, str]:
+    remaining = {key: value for key, value in labels.items() if key != VPC_LABEL}
+    if remaining.get(PROXY_NAME) == _OUR_PROXY_NAME:  # another value is the author's
+        del remaining[PROXY_NAME]
+    return remaining
+
+
+def _labels_in_vpc(service: Service, old: Service | None, tenancy: Tenancy) -> dict[str, str]:
+    """Return the labels of a Service in a Vpc, with PROXY_NAME, which makes kube-proxy ignore the Service,
+    and VPC_LABEL, by which nodes watch only the Services of their Vpcs.
+    """
+    written = service.metadata.labels
+    if tenancy.strict:
+        # Override the author's proxy name, because that proxy would serve the Service in the cluster network.
+        labels = written | {PROXY_NAME: _OUR_PROXY_NAME}
+    else:
+        labels = {PROXY_NAME: _OUR_PROXY_NAME} | written
+
+    if service.awaited_subnet:  # its Vpc is unknown until that Subnet exists
+        labels.pop(VPC_LABEL, None)
+        return labels
+
+    # A Service that is served without the label does not get it. When its EndpointSlices got the label too,
+    # nodes could lose its backends for a moment.
+    is_served_without_label = (
+        old is not None and not old.awaited_subnet and VPC_LABEL not in old.metadata.labels | written
+    )
+    if not is_served_without_label:
+        labels[VPC_LABEL] = vpc_label_value(service.vpc)
+    return labels
 
 
 def with_vpc(objects: Objects, service: Service) -> Service:
@@ -52,29 +74,29 @@ def with_vpc(objects: Objects, service: Service) -> Service:
     Subnet that exists now. Otherwise return it unchanged.
     """
     subnet = objects.get(Subnet, service.awaited_subnet)
-    return _annotated(service, subnet.spec.vpc) if subnet else service
+    return _with_vpc_annotation(service, subnet.spec.vpc) if subnet else service
 
 
-def _annotated(service: Service, vpc: str) -> Service:
-    annotations = service.metadata.annotations | {f"{ANNOTATION}vpc": vpc}
-    return service.with_metadata(annotations=annotations) if vpc else service
+def _with_vpc_annotation(service: Service, vpc: str) -> Service:
+    """Return the Service with `vpc` in its annotation of that name. If `vpc` is "", change nothing."""
+    if not vpc:
+        return service
+    return service.with_metadata(annotations=service.metadata.annotations | {f"{ANNOTATION}vpc": vpc})
 
 
-def _unwritten_vpc(objects: Objects, service: Service, old: Service | None) -> str:
-    """Return the annotation `vpc` to add to a Service that comes without one, or "" if none is to be added.
-
-    Only a new Service inherits the Vpc of its namespace, in the form `subnet:NAME`. An existing one keeps its
-    earlier annotation, as its Pods keep their Subnet. In a namespace without the label `subnet`, nothing is
-    added in either case.
+def _default_vpc_annotation(objects: Objects, service: Service, old: Service | None) -> str:
+    """Return the annotation `vpc` to add to a Service that comes without one, or "" if none is to
+    be added.
     """
-    namespace = objects.get(Namespace, service.namespace)
-    if (
-        service.metadata.annotation("vpc")
-        or namespace is None
-        or not namespace.subnet
-        or service.is_api_server
-    ):
+    if service.metadata.annotation("vpc") or service.is_api_server:
         return ""
-    if old is not None:
+    namespace = objects.get(Namespace, service.namespace)
+    if namespace is None or not namespace.subnet:
+        return ""
+
+    if old is not None:  # an existing Service stays in its Vpc, as its Pods stay in their Subnet
         return old.metadata.annotation("vpc")
-    return VPC_OF_SUBNET + namespace.subnet if namespace.subnet != DEFAULT_SUBNET else ""
+    if namespace.subnet == DEFAULT_SUBNET:
+        return ""
+    # The Subnet may not exist yet, so `subnet:NAME` stands for its Vpc until `with_vpc` resolves it.
+    return VPC_OF_SUBNET + namespace.subnet
