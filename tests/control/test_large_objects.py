@@ -261,13 +261,16 @@ def test_waiting_objects_do_not_slow_down_other_changes():
         found = controller(SubnetController)
         waiting = [resource(each) for each in subnets(count)]
         for each in waiting:
-            found.refusal(each, "Overlapping", [Refusal("", because=(waiting[0].key,))])
+            found.refusal_condition(each, "Overlapping", [Refusal("", because=(waiting[0].key,))])
         other = resource(ours("Vpc", "green")).key
         with counted_calls() as counted:
-            assert found.freed(other) == []
-        assert found.freed(waiting[1].key) == [waiting[1].key]
-        assert found.freed(waiting[0].key) == [waiting[0].key, *(each.key for each in waiting[2:])]
-        assert found.freed(waiting[0].key) == []
+            assert found.take_unblocked_keys(other) == []
+        assert found.take_unblocked_keys(waiting[1].key) == [waiting[1].key]
+        assert found.take_unblocked_keys(waiting[0].key) == [
+            waiting[0].key,
+            *(each.key for each in waiting[2:]),
+        ]
+        assert found.take_unblocked_keys(waiting[0].key) == []
         return counted.total
 
     assert calls(200) == calls(3)

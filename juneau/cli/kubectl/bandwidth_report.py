@@ -31,7 +31,7 @@ def vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
     yield "bandwidth", f"{describe_limits(vpc)}, on each node"
 
     # Each node counts only its own drops, so ask the daemons.
-    nodes = sorted({pod.spec.node_name for pod in cluster.own_pods(DAEMON) if pod.is_ready})
+    nodes = sorted({pod.spec.node_name for pod in cluster.system_pods(DAEMON) if pod.is_ready})
     drops_by_node = call_in_parallel(nodes[:_MAX_NODES], lambda node: cluster.ask(node, "bandwidth"))
     errors = {}
     for node, rows in drops_by_node.items():

@@ -195,12 +195,13 @@ class Cluster:
 
     # juneau's own Pods
 
-    def own_pods(self, app: str) -> list[Pod]:
+    def system_pods(self, app: str) -> list[Pod]:
+        """Return the Pods of one of juneau's own components, such as "juneau-node"."""
         return [pod for pod in self.all(Pod, SYSTEM) if pod.metadata.labels.get("app") == app]
 
-    def daemon(self, node: str) -> Pod | None:
+    def daemon_pod(self, node: str) -> Pod | None:
         """Return the Pod of juneau's daemon on a node, or None if there is none."""
-        pods = (pod for pod in self.own_pods(DAEMON) if pod.spec.node_name == node)
+        pods = (pod for pod in self.system_pods(DAEMON) if pod.spec.node_name == node)
 
         # During an upgrade a node has two. Prefer the one that is ready, and then the one that will stay.
         return max(pods, key=lambda pod: (pod.is_ready, not pod.is_deleted), default=None)
@@ -209,7 +210,7 @@ class Cluster:
         """Return the arguments of `kubectl exec` for the container of a node's daemon, up to the `--` after
         which the caller appends a command. Raise ClusterError if the node has no daemon Pod.
         """
-        pod = self.daemon(node)
+        pod = self.daemon_pod(node)
         if pod is None:
             raise ClusterError(f"node {node} has no daemon of juneau (see kubectl juneau audit)")
         return ["exec", f"--namespace={SYSTEM}", pod.name, "--container=node", *options, "--"]

@@ -28,7 +28,7 @@ def check_cni_events(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
         for event in node_events
         if event.get("reason") in (CNI_BIN_DIR_WRONG, CNI_REMOVED, CNI_UNUSED)
     }
-    daemons = [pod for pod in cluster.own_pods(DAEMON) if not pod.is_deleted]
+    daemons = [pod for pod in cluster.system_pods(DAEMON) if not pod.is_deleted]
     unready_nodes = {pod.spec.node_name for pod in daemons if not pod.is_ready}
 
     facts: list[Fact] = []

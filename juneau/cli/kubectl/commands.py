@@ -222,7 +222,7 @@ def audit(
     facts = [
         ("checked", ", ".join(object_counts)),
         *node_facts,
-        *virtual_service_checks.versions(cluster),
+        *virtual_service_checks.package_version_facts(cluster),
         *open_vpc_notes,
     ]
     facts += cni_facts

@@ -43,7 +43,7 @@ def find_holders(cluster: Cluster, addresses: Sequence[str]) -> Holders:
     if not addresses:
         return result
 
-    nodes = {node.name: node for node in cluster.all(Node) if cluster.daemon(node.name)}
+    nodes = {node.name: node for node in cluster.all(Node) if cluster.daemon_pod(node.name)}
     answers = call_in_parallel(sorted(nodes), partial(_interfaces_by_address, cluster))
     interfaces_by_node = {node: answer for node, answer in answers.items() if isinstance(answer, dict)}
     errors = {node: answer for node, answer in answers.items() if isinstance(answer, ClusterError)}
@@ -67,7 +67,7 @@ def _interfaces_by_address(cluster: Cluster, node: str) -> dict[str, str]:
     """Ask a node's daemon which interface has each of the node's addresses. Raise ClusterError if it cannot
     say.
     """
-    daemon = cluster.daemon(node)
+    daemon = cluster.daemon_pod(node)
     if daemon is None or not daemon.is_ready:
         raise ClusterError("its daemon is not ready")
     try:

@@ -40,7 +40,7 @@ def check_encryption(cluster: Cluster, nodes: Sequence[str]) -> Result:
         return Result([], [])
 
     answers = call_in_parallel(
-        [node for node in nodes if cluster.daemon(node)], partial(_ask_encryption_status, cluster)
+        [node for node in nodes if cluster.daemon_pod(node)], partial(_ask_encryption_status, cluster)
     )
     statuses = {node: answer for node, answer in answers.items() if isinstance(answer, dict)}
     errors = {node: answer for node, answer in answers.items() if isinstance(answer, ClusterError)}
@@ -67,7 +67,7 @@ def _ask_encryption_status(cluster: Cluster, node: str) -> dict[str, Any]:
     """Ask a node's daemon for its mode of encryption and its handshakes. Raise ClusterError if it cannot
     say.
     """
-    daemon = cluster.daemon(node)
+    daemon = cluster.daemon_pod(node)
     if daemon is None or not daemon.is_ready:
         raise ClusterError("its daemon is not ready")
     try:
@@ -91,7 +91,7 @@ def _check_claims(cluster: Cluster, claims: Mapping[str, Claim]) -> Iterator[Fin
 
     # Admission does not check an annotation that is older than its policy, and only a daemon corrects one.
     for node in sorted(claims):
-        if not cluster.daemon(node):
+        if not cluster.daemon_pod(node):
             yield Finding(
                 f"node {node} has no daemon, but a WireGuard key, whose owner can send into any Subnet",
                 f"kubectl annotate node {node} {NODE_KEY}-",

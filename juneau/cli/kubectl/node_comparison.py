@@ -87,7 +87,7 @@ def compare_nodes(cluster: Cluster, nodes: Sequence[str]) -> tuple[list[Fact], l
 
 
 def _has_ready_daemon(cluster: Cluster, node: str) -> bool:
-    pod = cluster.daemon(node)
+    pod = cluster.daemon_pod(node)
     return pod is not None and pod.is_ready
 
 
@@ -157,7 +157,7 @@ def _differences_finding(cluster: Cluster, node: str, differences: set[_Differen
     listed = "; ".join(map(str, sorted(differences)[:_MAX_NAMED_OBJECTS]))
     unlisted_count = len(differences) - _MAX_NAMED_OBJECTS
     more = f"; and {unlisted_count} more" if unlisted_count > 0 else ""
-    daemon = cluster.daemon(node)
+    daemon = cluster.daemon_pod(node)
     pod_name = daemon.name if daemon else "POD"
     advice = (
         f"kubectl logs -n {SYSTEM} {pod_name}; if that names no cause, save a sysdump and delete this Pod"

@@ -52,16 +52,16 @@ def check_object(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
         case res.Node():
             yield from system_pod_checks.check_daemon(cluster, resource.name)
             yield from system_pod_checks.check_rollout(cluster, resource.name)
-            yield from virtual_service_checks.on_node(cluster, resource.name)
+            yield from virtual_service_checks.check_packages_on_node(cluster, resource.name)
         case res.Vpc():
             yield from condition_findings.check_ready(cluster, resource)
             yield from bandwidth_report.check_vpc(cluster, resource)
             yield from routed_subnet_report.check_vpc(cluster, resource)
         case res.Subnet():
             yield from condition_findings.check_ready(cluster, resource)
-            yield from virtual_service_checks.settings(resource)
-            yield from virtual_service_checks.missing_addresses(resource)
-            yield from virtual_service_checks.dns_aliases(cluster, resource)
+            yield from virtual_service_checks.check_settings(resource)
+            yield from virtual_service_checks.check_addresses(resource)
+            yield from virtual_service_checks.check_dns_aliases(cluster, resource)
             yield from routed_subnet_report.check_subnet(resource)
         case res.VpcEndpoint():
             yield from _check_endpoint(cluster, resource)

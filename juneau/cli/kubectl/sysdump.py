@@ -78,7 +78,7 @@ def _archive_entries(cluster: Cluster) -> Iterator[tuple[str, Callable[[], objec
         yield f"logs/{pod.name}.log", partial(_read_log, cluster, pod)
         if any(values_at_path(pod.to_json(), ".status.containerStatuses[*].restartCount")):
             yield f"logs/{pod.name}.previous.log", partial(_read_log, cluster, pod, "--previous")
-    for node in {pod.spec.node_name for pod in cluster.own_pods(DAEMON)} - {""}:
+    for node in {pod.spec.node_name for pod in cluster.system_pods(DAEMON)} - {""}:
         for topic in ("progress", "drops", "denials", "flows", "listeners"):
             yield f"nodes/{node}/{topic}.json", partial(cluster.ask, node, topic)
 

@@ -41,13 +41,13 @@ def check_controller(cluster: Cluster, symptom: str) -> Iterator[Finding]:
 
 def _check_deployment(cluster: Cluster, app: str, cause: str) -> Iterator[Finding]:
     """Yield a finding with the text `cause` if juneau's Deployment `app` has no ready Pod."""
-    if not any(pod.is_ready for pod in cluster.own_pods(app)):
+    if not any(pod.is_ready for pod in cluster.system_pods(app)):
         yield Finding(cause, f"kubectl describe -n {SYSTEM} deployment/{app}, and its Pods", absent_app=app)
 
 
 def check_daemon(cluster: Cluster, node: str) -> Iterator[Finding]:
     """Yield a finding if the node's daemon is not ready. Attached Pods reach each other without it."""
-    pod = cluster.daemon(node)
+    pod = cluster.daemon_pod(node)
     if pod is not None and pod.is_ready:
         return
 
@@ -66,10 +66,10 @@ def check_rollout(cluster: Cluster, node: str) -> Iterator[Finding]:
     """Yield a finding if a node's new daemon Pod is still not ready after a minute, so that the old Pod keeps
     serving.
     """
-    serving = cluster.daemon(node)
+    serving = cluster.daemon_pod(node)
     if serving is None or not serving.is_ready:
         return
-    for pod in cluster.own_pods(DAEMON):
+    for pod in cluster.system_pods(DAEMON):
         if pod.spec.node_name != node or pod.is_ready or pod.is_deleted:
             continue
         age = now() - (pod.metadata.creation_timestamp or now())
@@ -107,6 +107,6 @@ def check_uninstaller(cluster: Cluster) -> Iterator[Finding]:
 
     `helm template` of earlier releases printed that DaemonSet, and it cleans up a node whose daemon restarts.
     """
-    if any(not pod.is_deleted for pod in cluster.own_pods(_UNINSTALL)) and cluster.own_pods(DAEMON):
+    if any(not pod.is_deleted for pod in cluster.system_pods(_UNINSTALL)) and cluster.system_pods(DAEMON):
         cause = f"the DaemonSet {_UNINSTALL} runs beside the node daemons"
         yield Finding(cause, f"kubectl delete -n {SYSTEM} daemonset/{_UNINSTALL}")

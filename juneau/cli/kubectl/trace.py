@@ -118,9 +118,11 @@ class Trace:
         # The node knows nothing of a virtual service that does not run, but the Subnet's status does.
         subnet = self._cluster.get(Subnet, self._sender.subnet)
         if subnet:
-            self.facts += [("note", finding.cause) for finding in virtual_service_checks.settings(subnet)]
+            self.facts += [
+                ("note", finding.cause) for finding in virtual_service_checks.check_settings(subnet)
+            ]
             if findings:
-                return virtual_service_checks.stopped(subnet, host) or findings
+                return virtual_service_checks.check_target_is_running(subnet, host) or findings
         return findings
 
     def _find_return_router(self, target_pod: Pod | None) -> Pod | Finding | None:

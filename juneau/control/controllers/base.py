@@ -60,7 +60,7 @@ class Controller(Generic[R]):
     """Reconciles the objects of `kind`."""
 
     kind: ClassVar[type[Resource]]
-    last: ClassVar[bool] = False
+    is_low_priority: ClassVar[bool] = False
     """Whether this kind has low priority in the queue, because it depends on many objects."""
     works_while_deleted: ClassVar[bool] = False
     """Whether an object is reconciled, and stays ready, while its finalizer waits for its users."""
@@ -99,11 +99,11 @@ class Controller(Generic[R]):
         return self._informer.objects
 
     @property
-    def manager(self) -> str:
+    def field_manager(self) -> str:
         """The field manager of this controller, for server-side apply."""
         return field_manager(self.kind)
 
-    def again_after(self, key: Key, seconds: float) -> None:
+    def requeue_after(self, key: Key, seconds: float) -> None:
         """Queue the object for a reconcile after `seconds`. This replaces the timer of an earlier call for
         the same object.
         """
@@ -131,12 +131,12 @@ class Controller(Generic[R]):
         """
         return False
 
-    def learn(self, written: Resource) -> None:
+    def cache_written(self, written: Resource) -> None:
         """Put the store's response to a write into the cache."""
         self._informer.learn(written)
         self.on_written(written)
 
-    def freed(self, changed: Key) -> list[Key]:
+    def take_unblocked_keys(self, changed: Key) -> list[Key]:
         """Return the objects that were reported as violating an admission rule because of the object
         `changed`, and forget those violations. The caller must reconcile them again.
         """
@@ -154,7 +154,7 @@ class Controller(Generic[R]):
             if not self._refused_because_of[cause]:
                 del self._refused_because_of[cause]
 
-    def refusal(self, resource: R, reason: str, refusals: Iterable[Refusal]) -> Condition | None:
+    def refusal_condition(self, resource: R, reason: str, refusals: Iterable[Refusal]) -> Condition | None:
         """Return a False Ready condition with `reason` for the first of `refusals`, or None if there is none.
         `resource` is reconciled again when an object involved in that refusal changes.
 
@@ -172,21 +172,21 @@ class Controller(Generic[R]):
             self._refused_because_of.setdefault(cause, {})[resource.key] = None
         return ready(False, reason, refusal.message)
 
-    def missing(self, *needed: Key) -> Condition | None:
+    def missing_object_condition(self, *needed: Key) -> Condition | None:
         """Return a False Ready condition that names the first of these objects that does not exist, or None
         if all exist.
         """
         for key in needed:
             if self.objects.at(key) is None:
-                return absent(key)
+                return not_found_condition(key)
         return None
 
-    def not_allowed(self, resource: Resource, subnet: str) -> Refusal | None:
+    def find_subnet_refusal(self, resource: Resource, subnet: str) -> Refusal | None:
         """Return why the namespace of `resource` may not use `subnet`, or None if it may."""
         namespace = tenancy.namespace_of(self.objects, resource)
         return tenancy.check_subnet_access(self.objects, namespace, subnet, self.installation.tenancy)
 
-    def above_limits(self, resource: R) -> Condition | None:
+    def size_limit_condition(self, resource: R) -> Condition | None:
         """Return the False condition WithinLimits if the object exceeds a limit on its lists, and otherwise
         None. Such an object was stored before the limit existed, or without admission.
         """
@@ -208,7 +208,7 @@ class Controller(Generic[R]):
             return
         wait_message = self._deletion_wait_message(resource)
         if not wait_message:  # no object uses it
-            self.learn(await self.store.update(resource.without_finalizer(FINALIZER)))
+            self.cache_written(await self.store.update(resource.without_finalizer(FINALIZER)))
         elif self.works_while_deleted:
             await self.reconcile(resource)
         else:
@@ -246,7 +246,7 @@ class Controller(Generic[R]):
         """
         if resource.is_deleted:
             conditions = tuple(self._condition_during_deletion(resource, passed) for passed in conditions)
-        excess = self.above_limits(resource)
+        excess = self.size_limit_condition(resource)
         if excess:
             conditions += (excess,)
 
@@ -262,8 +262,8 @@ class Controller(Generic[R]):
 
         if new_status != old_status:
             changed = resource.model_copy(update={"status": new_status})
-            resource = await self.store.apply_status(changed, self.manager)
-            self.learn(resource)
+            resource = await self.store.apply_status(changed, self.field_manager)
+            self.cache_written(resource)
         return resource
 
     async def report_with_vpc_uid(
@@ -285,7 +285,7 @@ class Controller(Generic[R]):
                 fields["vpc_uid"] = ""
         return await self.report(resource, *conditions, **fields)
 
-    async def record(self, key: Key, addresses: str) -> None:
+    async def record_addresses(self, key: Key, addresses: str) -> None:
         """Write the text `addresses` into the annotation `juneau.loutres.me/allocated` of the object `key`,
         so that it can get the same addresses after a restore from a backup. Do nothing if `addresses` is "".
         """
@@ -307,14 +307,16 @@ class Controller(Generic[R]):
 
         changed = resource.with_metadata(annotations=annotations)
         try:
-            self.learn(await self.store.annotate(changed))
+            self.cache_written(await self.store.annotate(changed))
         except (Conflict, NotFound):
             raise  # the cache is stale, which the manager handles
         except StoreError as error:
             log.warning("%s: write the annotation %s: %s", key, ", ".join(annotations), error)
             raise TryAgain(str(error)) from error
 
-    async def own(self, owner: Resource, desired: C, keepers: tuple[OwnerReference, ...] = ()) -> C | None:
+    async def ensure_owned(
+        self, owner: Resource, desired: C, keepers: tuple[OwnerReference, ...] = ()
+    ) -> C | None:
         """Create or update `desired` with `owner` as its owner, and return the stored object. Return None if
         it has another owner; it is then deleted if that was an earlier object with the name of `owner`.
 
@@ -333,7 +335,7 @@ class Controller(Generic[R]):
         is_owned = existing.is_owned_by(owner)
         is_kept = any(keeper.uid in existing_owner_uids for keeper in keepers)
         if existing.owners and not is_owned and not is_kept:
-            await self.collect(owner, existing)
+            await self.delete_if_of_earlier_owner(owner, existing)
             return None
 
         # Write only if an owner is missing, or a field differs that `desired` sets.
@@ -344,8 +346,8 @@ class Controller(Generic[R]):
         if has_all_owners and has_same_spec:
             return existing
         changed = existing.with_metadata(owner_references=owners).model_copy(update={"spec": spec})
-        applied = await self.store.apply(changed, self.manager)
-        self.learn(applied)
+        applied = await self.store.apply(changed, self.field_manager)
+        self.cache_written(applied)
         return applied
 
     async def _create(self, resource: C) -> C:
@@ -353,13 +355,13 @@ class Controller(Generic[R]):
         repeated.
         """
         try:
-            created = await self.store.create(resource, self.manager)
+            created = await self.store.create(resource, self.field_manager)
         except AlreadyExists as error:  # the informer cache is stale
             raise Conflict(str(error)) from None
-        self.learn(created)
+        self.cache_written(created)
         return created
 
-    async def disown(self, resource: Resource) -> None:
+    async def delete(self, resource: Resource) -> None:
         """Delete an object that a controller has created. It is no error if the object is gone already."""
         try:
             await self.store.delete(
@@ -368,7 +370,7 @@ class Controller(Generic[R]):
         except NotFound:
             pass
 
-    async def collect(self, owner: Resource, dependent: Resource) -> None:
+    async def delete_if_of_earlier_owner(self, owner: Resource, dependent: Resource) -> None:
         """Delete `dependent` if it belonged to an earlier object with the name of `owner`.
 
         Kubernetes' garbage collection misses an object that was deleted and recreated while it was
@@ -377,17 +379,17 @@ class Controller(Generic[R]):
         is_older = str(dependent.metadata.creation_timestamp) < str(owner.metadata.creation_timestamp)
         owner_names = {(reference.kind, reference.name) for reference in dependent.owners}
         if not dependent.is_deleted and (owner.kind, owner.name) in owner_names and is_older:
-            await self.disown(dependent)
+            await self.delete(dependent)
 
-    async def claim(
+    async def ensure_claim(
         self, owner: Resource, pool: str, attribute: str, requested: AllocationValue | None = None
     ) -> AllocationClaim | None:
         """Create or update the AllocationClaim for a value of `pool`, and return it. `attribute` is the field
         of `owner` that will have the value, and `requested` asks for a specific value.
 
         Return None while the pool is being deleted, or while the claim belongs to an earlier object with the
-        name of `owner`. Afterwards, call `release` with all claims that `owner` still needs, because an
-        earlier pool is deleted only when it has no claims.
+        name of `owner`. Afterwards, call `release_claims` with all claims that `owner` still needs, because
+        an earlier pool is deleted only when it has no claims.
         """
         existing_pool = self.objects.get(AllocationPool, pool)
         if existing_pool is not None and existing_pool.is_deleted:
@@ -407,16 +409,16 @@ class Controller(Generic[R]):
             requested_ip=requested.ip if requested else "",
         )
         name = generated_names.claim(pool, owner.key, attribute)
-        return await self.own(owner, AllocationClaim(metadata=ObjectMeta(name=name), spec=spec))
+        return await self.ensure_owned(owner, AllocationClaim(metadata=ObjectMeta(name=name), spec=spec))
 
-    async def release(self, owner: Resource, *kept: AllocationClaim | None) -> None:
-        """Delete the AllocationClaims that `owner` owns, except those in `kept`. This frees their addresses
+    async def release_claims(self, owner: Resource, *, keep: Iterable[AllocationClaim | None] = ()) -> None:
+        """Delete the AllocationClaims that `owner` owns, except those in `keep`. This frees their addresses
         and ids.
         """
-        kept_names = {claim.name for claim in kept if claim is not None}
+        kept_names = {claim.name for claim in keep if claim is not None}
         for dependent in self.objects.owned(owner.metadata.uid):
             if isinstance(dependent, AllocationClaim) and dependent.name not in kept_names:
-                await self.disown(dependent)
+                await self.delete(dependent)
 
 
 def _is_unreadable_after_rollback(owner: Resource) -> bool:
@@ -440,7 +442,7 @@ def has_same_request(old: Resource, new: Resource) -> bool:
     return old.is_deleted == new.is_deleted and only_status_differs(old, new)
 
 
-def owners_of_old_pool(changed: Resource) -> Iterator[Key]:
+def owners_of_deleted_pool(changed: Resource) -> Iterator[Key]:
     """Yield the key of the Vpc or Subnet that owns `changed`, if `changed` is an AllocationPool with a
     deletion timestamp. Otherwise yield nothing.
     """
@@ -454,7 +456,7 @@ def claimed_id(claim: AllocationClaim | None) -> int:
     return claim.status.value.number if claim else 0
 
 
-def pending(claim: AllocationClaim | None) -> str:
+def pending_message(claim: AllocationClaim | None) -> str:
     """Return a message that says why a claim has no value yet: that of its Ready condition, or a general one
     if the claim or that condition does not exist.
     """
@@ -462,7 +464,7 @@ def pending(claim: AllocationClaim | None) -> str:
     return readiness.message if readiness else "waits for its AllocationClaim"
 
 
-def moved(*claims: AllocationClaim | None) -> list[Condition]:
+def address_kept_conditions(*claims: AllocationClaim | None) -> list[Condition]:
     """Return a list with the False condition AddressKept if one of these claims got another address than its
     object had before, and otherwise [].
     """
@@ -475,7 +477,7 @@ def moved(*claims: AllocationClaim | None) -> list[Condition]:
     return [condition(ADDRESS_KEPT, False, "AddressChanged", text)] if text else []
 
 
-def absent(key: Key) -> Condition:
+def not_found_condition(key: Key) -> Condition:
     """Return the False Ready condition for an object that needs the missing object `key`. Its reason names
     the missing kind, such as VpcNotFound.
     """
@@ -485,10 +487,10 @@ def absent(key: Key) -> Condition:
 def condition(type_: str, status: bool | Literal["Unknown"], reason: str, message: str = "") -> Condition:
     """Return a condition for an object's status. A message that is too long for the schema is shortened."""
     status_text: Any = status if isinstance(status, str) else str(status)
-    return Condition(type=type_, status=status_text, reason=reason, message=shortened(message))
+    return Condition(type=type_, status=status_text, reason=reason, message=shortened_message(message))
 
 
-def shortened(message: str) -> str:
+def shortened_message(message: str) -> str:
     """Return a message unchanged, or with its middle replaced by "…" if it has more than 1,024 characters.
     The end is kept because it says what to do.
     """

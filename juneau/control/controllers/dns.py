@@ -34,7 +34,7 @@ class DNSZoneController(Controller[DNSZone]):
         await self.report(zone, self._ready_condition(zone))
 
     def _ready_condition(self, zone: DNSZone) -> Condition:
-        missing = self.missing(Key("Vpc", zone.spec.vpc))
+        missing = self.missing_object_condition(Key("Vpc", zone.spec.vpc))
         if missing:
             return missing
         older_zone = dns_name_conflicts.older_zone(self.objects, zone)
@@ -46,7 +46,7 @@ class DNSZoneController(Controller[DNSZone]):
 
 class DNSRecordController(Controller[DNSRecord]):
     kind = DNSRecord
-    last = True
+    is_low_priority = True
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
         """Return True for a change of a Pod that cannot alter the addresses of any record."""

@@ -52,10 +52,10 @@ from juneau.control.controllers.base import (
     WITHIN_LIMITS,
     Controller,
     TryAgain,
+    address_kept_conditions,
     condition,
     field_manager,
     has_same_request,
-    moved,
     ready,
 )
 from juneau.control.controllers.broadcast_budget import BroadcastBudget
@@ -91,7 +91,7 @@ class _Record(NamedTuple):
 
 class PoolController(Controller[AllocationPool]):
     kind = AllocationPool
-    last = True
+    is_low_priority = True
     ignores_own_writes = True
 
     def __init__(self, *args: Any) -> None:
@@ -171,9 +171,11 @@ class PoolController(Controller[AllocationPool]):
             return  # the pool is queued again when it has its turn
         if updated_owner is not None:
             with suppress(NotFound):
-                self.learn(await self.store.apply_status(updated_owner, field_manager(type(updated_owner))))
+                self.cache_written(
+                    await self.store.apply_status(updated_owner, field_manager(type(updated_owner)))
+                )
         if subnet is not None:
-            await self.record(subnet.key, annotation)
+            await self.record_addresses(subnet.key, annotation)
         self._write_budget.release(pool.key)  # ends this pool's turn
 
     def _owner_of(self, pool: AllocationPool) -> Subnet | Vpc | None:
@@ -271,7 +273,7 @@ class LeaseController(Controller[AllocationLease]):
             if not is_held or lease.status.condition(caller_ranges.RELEASED):  # a new lease needs no write
                 await self.report(lease, condition(caller_ranges.RELEASED, not is_held, reason))
         elif _is_restored(lease):
-            await self.disown(lease)
+            await self.delete(lease)
 
 
 def _is_restored(lease: AllocationLease) -> bool:
@@ -408,7 +410,7 @@ class ClaimController(Controller[AllocationClaim]):
         if self._is_abandoned(claim):
             pod = holders.find_running_pod(self.objects, claim)
             if pod is None:
-                await self.disown(claim)
+                await self.delete(claim)
                 return
             # The address of a running Pod cannot change, so keep it for the Pod's next NetworkInterface.
             self._kept_for_pod[pod.key] = claim.key
@@ -418,7 +420,7 @@ class ClaimController(Controller[AllocationClaim]):
         leases = [lease for lease in leases_for_name if lease.is_owned_by(claim)]
         for lease in leases_for_name:
             if not lease.is_owned_by(claim):
-                await self.collect(claim, lease)
+                await self.delete_if_of_earlier_owner(claim, lease)
 
         # Keep the lease that the status shows, or else one that was created just before a crash.
         earlier_value = self._earlier_value(claim)
@@ -428,7 +430,7 @@ class ClaimController(Controller[AllocationClaim]):
             kept_lease = valid_leases[0]
         for lease in leases:
             if lease is not kept_lease:
-                await self.disown(lease)
+                await self.delete(lease)
 
         if kept_lease is None:
             kept_lease = await self._allocate(claim)
@@ -763,7 +765,7 @@ def _address_change_conditions(claim: AllocationClaim, earlier: str, address: st
     if _requested_value(claim):
         return []
     if earlier in ("", address):
-        return moved(claim)  # the condition from a previous change stays, if there is one
+        return address_kept_conditions(claim)  # the condition from a previous change stays, if there is one
     attribute = claim.spec.attribute
     text = f"{attribute} was {earlier}, which is taken or not in the pool any more, and is {address} now"
     return [condition(recorded_addresses.ADDRESS_KEPT, False, "AddressChanged", text)]

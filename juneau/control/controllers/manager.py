@@ -124,7 +124,7 @@ class Manager:
         # With a lab's store, the order of work must not depend on the clock, so that ids are reproducible.
         self._pacing = by_steps if getattr(store, "is_reproducible", False) else nullcontext
 
-        low_priority = {kind for kind, controller in self.controllers.items() if controller.last}
+        low_priority = {kind for kind, controller in self.controllers.items() if controller.is_low_priority}
         starting = {kind for kind, controller in self.controllers.items() if controller.starts_work}
         tenant_of_key = partial(tenant_of, self.informer.objects)
         self._queue = WorkQueue(
@@ -198,7 +198,7 @@ class Manager:
 
         # The change may end another object's violation of an admission rule.
         for controller in self.controllers.values():
-            unblocked = controller.freed(key)
+            unblocked = controller.take_unblocked_keys(key)
             if unblocked:  # also after their own writes, because their refusals are forgotten now
                 self._add_all(key, dict.fromkeys(unblocked), version=None)
 

@@ -23,7 +23,7 @@ from juneau.control.api.resources import (
     Vpc,
 )
 from juneau.control.api.resources.nat_gateway import ROLLBACK_GUARD
-from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
+from juneau.control.controllers.base import Controller, claimed_id, condition, pending_message, ready
 
 _TABLE_ID = "status.tableID"
 _DOMAIN_TABLE_ID = "status.domainTableID"
@@ -65,13 +65,13 @@ class NATGatewayController(Controller[NATGateway]):
         elif address_guard and _was_pruned(gateway, address_guard, gateway.status.egress_table_id):
             await self._report_lost_field(gateway, "AddressLost", "spec.egressAddress")
         elif address_guard:  # the user has removed the address
-            await self.disown(domain_guard or address_guard)  # each deletion queues the gateway again
+            await self.delete(domain_guard or address_guard)  # each deletion queues the gateway again
         elif gateway.spec.allowed_domains is not None:
             await self._allocate_with_domains(gateway)
         elif domain_guard and _was_pruned(gateway, domain_guard, gateway.status.domain_table_id):
             await self._report_lost_field(gateway, "DomainsLost", "spec.allowedDomains")
         elif domain_guard:  # the user has removed the domains
-            await self.disown(domain_guard)
+            await self.delete(domain_guard)
         else:
             await self._allocate(gateway, _TABLE_ID)
 
@@ -94,7 +94,7 @@ class NATGatewayController(Controller[NATGateway]):
         claim = await self._allocate(gateway, _DOMAIN_TABLE_ID)
         if claim is not None and claimed_id(claim):
             guard_name, _ = generated_names.rollback_guards(gateway.key)
-            await self.own(claim, _new_guard(guard_name, claim))
+            await self.ensure_owned(claim, _new_guard(guard_name, claim))
 
     async def _allocate_with_address(self, gateway: NATGateway) -> None:
         """Give a gateway with an `egressAddress` its table id, and then create the two guards, which are
@@ -108,21 +108,22 @@ class NATGatewayController(Controller[NATGateway]):
         # The Vpc owns the guards, because an earlier controller releases the claim that it does not know.
         # The address guard comes first: without it, the other would be taken for that of allowedDomains.
         for guard_name in reversed(generated_names.rollback_guards(gateway.key)):
-            if await self.own(vpc, _new_guard(guard_name, claim)) is None:
+            if await self.ensure_owned(vpc, _new_guard(guard_name, claim)) is None:
                 return  # a released claim still has the name; its deletion queues the gateway again
 
     async def _allocate(self, gateway: NATGateway, attribute: str) -> AllocationClaim | None:
         """Claim a table id for the gateway, write it into the status field `attribute`, and report the
         conditions. Release the gateway's other claims. Return the claim, or None if it cannot be made yet.
         """
-        claim = await self.claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
+        claim = await self.ensure_claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
         table_id = claimed_id(claim)
         refusals = nat_gateways.validate_nat_gateway(self.objects, gateway, None, self.installation)
-        problem = self.missing(Key("Vpc", gateway.spec.vpc)) or self.refusal(gateway, "NotAllowed", refusals)
-        if problem:
-            readiness = problem
+        if no_vpc := self.missing_object_condition(Key("Vpc", gateway.spec.vpc)):
+            readiness = no_vpc
+        elif refused := self.refusal_condition(gateway, "NotAllowed", refusals):
+            readiness = refused
         elif not table_id:
-            readiness = ready(False, "NotReady", pending(claim))
+            readiness = ready(False, "NotReady", pending_message(claim))
         else:
             readiness = ready(True, "ReconcileSucceeded")
 
@@ -136,7 +137,7 @@ class NATGatewayController(Controller[NATGateway]):
             domain_table_id=table_id if attribute == _DOMAIN_TABLE_ID else 0,
             egress_table_id=table_id if attribute == _EGRESS_TABLE_ID else 0,
         )
-        await self.release(gateway, claim)
+        await self.release_claims(gateway, keep=[claim])
         return claim
 
     def _routed_condition(self, gateway: NATGateway) -> Condition:

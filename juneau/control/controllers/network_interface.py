@@ -36,11 +36,11 @@ from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 from juneau.control.api.watch_selectors import VPC_LABEL, vpc_label_value
 from juneau.control.controllers.base import (
     Controller,
+    address_kept_conditions,
     condition,
     has_same_request,
-    moved,
-    owners_of_old_pool,
-    pending,
+    owners_of_deleted_pool,
+    pending_message,
     ready,
 )
 from juneau.control.store.interface import Conflict
@@ -73,7 +73,7 @@ class PodController(Controller[Pod]):
         return isinstance(new or old, NetworkEndpoint)
 
     async def reconcile(self, pod: Pod) -> None:
-        """Create or update the Pod's NetworkInterface, which gets it an address. Delete (`disown`) an
+        """Create or update the Pod's NetworkInterface, which gets it an address. Delete an
         interface that the Pod no longer needs, or cannot take over from an earlier Pod of its name.
         """
         name = generated_names.interface(pod.name)
@@ -81,14 +81,14 @@ class PodController(Controller[Pod]):
 
         if pod.has_ended:
             if existing is not None and pod.releases_address:
-                await self.disown(existing)
+                await self.delete(existing)
             return
 
         # A gated Pod gets no address yet, because a job queue may hold back more Pods than the Subnet has
         # addresses. A lab, which runs without Kubernetes, ignores scheduling gates.
         if pod.spec.scheduling_gates and not self.installation.is_lab:
             if existing is not None and existing.is_owned_by(pod) and not pod.stateful_set:
-                await self.disown(existing)  # an earlier release of juneau has created it
+                await self.delete(existing)  # an earlier release of juneau has created it
             return
 
         subnet = self.objects.get(Subnet, pod.subnet)
@@ -106,17 +106,17 @@ class PodController(Controller[Pod]):
         # The interface may be that of an earlier Pod with this name. After a Conflict, we are called again.
         if existing is not None:
             if _must_be_replaced(existing, spec, vpc_label):
-                await self.disown(existing)
+                await self.delete(existing)
                 raise Conflict(f"{existing} is replaced, because {pod} asks for another address")
 
             is_inherited = existing.spec.pod_ref.uid != reference.uid
-            if is_inherited and self.not_allowed(pod, subnet.name):
-                await self.disown(existing)
+            if is_inherited and self.find_subnet_refusal(pod, subnet.name):
+                await self.delete(existing)
                 raise Conflict(f"{existing} is replaced, because {pod} may not have its address")
 
         metadata = ObjectMeta(name=name, namespace=pod.namespace, labels={VPC_LABEL: vpc_label})
         # The interface of a StatefulSet's Pod is kept for the next Pod of this name, which gets its address.
-        await self.own(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
+        await self.ensure_owned(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
 
 
 def _interface_inputs(pod: Pod) -> object:
@@ -137,14 +137,14 @@ def _must_be_replaced(existing: NetworkInterface, new: NetworkInterfaceSpec, vpc
 
 
 def _allocation_is_imminent(
-    new: NetworkInterface | ServiceNATAttachment, claim: AllocationClaim | None
+    resource: NetworkInterface | ServiceNATAttachment, claim: AllocationClaim | None
 ) -> bool:
     """Return whether the claim exists, and neither it nor the object has a condition yet, so that an address
     is about to be allocated.
 
     A pending status is not written then, because it would send one more watch event to many nodes.
     """
-    return claim is not None and not claim.status.conditions and not new.status.conditions
+    return claim is not None and not claim.status.conditions and not resource.status.conditions
 
 
 def _is_orphaned(objects: Objects, resource: NetworkInterface | NetworkEndpoint) -> bool:
@@ -172,15 +172,16 @@ class NetworkEndpointController(Controller[NetworkEndpoint]):
             yield from (endpoint for endpoint in endpoints if not endpoint.owners)
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
+        """Return True unless the change may leave a NetworkEndpoint without an owner and without its Pod."""
         if isinstance(new, NetworkEndpoint):
             return bool(new.owners)
-        return old is not None and new is not None
+        return old is not None and new is not None  # of other objects, only creations and deletions count
 
     async def reconcile(self, endpoint: NetworkEndpoint) -> None:
         if self.installation.is_lab:  # its kubelet sets no owners, and deletes the endpoints itself
             return
         if _is_orphaned(self.objects, endpoint):
-            await self.disown(endpoint)
+            await self.delete(endpoint)
 
 
 class NetworkInterfaceController(Controller[NetworkInterface]):
@@ -214,7 +215,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         """Yield the interfaces to reconcile after a change of another object."""
         # If `changed` is an address pool that is being deleted, its Subnet's interfaces are affected.
-        for subnet in owners_of_old_pool(changed):
+        for subnet in owners_of_deleted_pool(changed):
             yield from self.objects.referring(NetworkInterface, subnet)
 
         match changed:
@@ -232,13 +233,13 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
     async def reconcile(self, interface: NetworkInterface) -> None:
         """Claim an address for the interface, and write it, or why there is none, into its status."""
         if _is_orphaned(self.objects, interface):
-            await self.disown(interface)
+            await self.delete(interface)
             return
 
         subnet_name = interface.spec.subnet
         subnet = self.objects.get(Subnet, subnet_name)
         if subnet is None:
-            await self.release(interface)
+            await self.release_claims(interface)
             text = f"Subnet {subnet_name} does not exist: create it, or delete the Pod"
             ready_condition = ready(False, "SubnetNotFound", text)
             await self.report(interface, ready_condition, address="", mac_address="")
@@ -253,19 +254,19 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
             return
 
         # A running Pod keeps its address even if its namespace may no longer use the Subnet.
-        refusal = self.not_allowed(interface, subnet_name)
+        refusal = self.find_subnet_refusal(interface, subnet_name)
         keeps_address = is_of_running_pod or self._has_address(interface)
         enforced_refusals = [refusal] if refusal and not keeps_address else []
-        denied_condition = self.refusal(interface, "NamespaceNotAllowed", enforced_refusals)
+        denied_condition = self.refusal_condition(interface, "NamespaceNotAllowed", enforced_refusals)
         if denied_condition:
-            await self.release(interface)
+            await self.release_claims(interface)
             await self.report(interface, denied_condition, address="", mac_address="")
             return
 
         pool = generated_names.subnet_pool(subnet_name)
         pinned = AllocationValue(ip=interface.spec.address)
-        claim = await self.claim(interface, pool, "status.address", pinned)
-        await self.release(interface, claim)  # deletes the interface's other claims
+        claim = await self.ensure_claim(interface, pool, "status.address", pinned)
+        await self.release_claims(interface, keep=[claim])
         if _allocation_is_imminent(interface, claim):
             return  # the allocation queues the interface again
 
@@ -277,7 +278,11 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         if pod is not None and pod.metadata.uid == interface.spec.pod_ref.uid:
             fields |= {"pod_labels": pod.metadata.labels, "named_ports": pod.named_ports}
         await self.report(
-            interface, ready_condition, *_namespace_condition(interface, refusal), *moved(claim), **fields
+            interface,
+            ready_condition,
+            *_namespace_condition(interface, refusal),
+            *address_kept_conditions(claim),
+            **fields,
         )
 
         # The checks above have relied on the old address, so repeat them if it has changed.
@@ -296,7 +301,9 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         if not claim.is_owned_by(interface):
             reference = claim.spec.resource_ref.model_copy(update={"uid": interface.metadata.uid})
             spec = claim.spec.model_copy(update={"resource_ref": reference})
-            self.learn(await self.store.apply(claim.model_copy(update={"spec": spec}), self.manager))
+            self.cache_written(
+                await self.store.apply(claim.model_copy(update={"spec": spec}), self.field_manager)
+            )
         return True
 
     def _has_address(self, interface: NetworkInterface) -> bool:
@@ -316,12 +323,11 @@ def _ready_condition(
     yet.
     """
     if not address:
-        return ready(False, "AddressPending", pending(claim))
+        return ready(False, "AddressPending", pending_message(claim))
 
     if pod is not None and pod.status.pod_ip not in ("", address):
-        if has_address_in(
-            pod, subnet
-        ):  # its claim was lost, as in a restore of etcd, and the address was taken
+        if has_address_in(pod, subnet):
+            # Its claim was lost, as in a restore of etcd, and the address was taken.
             text = f"{pod} has {pod.status.pod_ip}, which {subnet} no longer allocates to it"
         else:  # it was started without juneau's CNI plugin
             text = f"{pod} has {pod.status.pod_ip} of another network, and is not in {subnet}"
@@ -349,7 +355,7 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         """Yield the attachments to reconcile after a change of another object."""
         # If `changed` is an address pool that is being deleted, the Vpcs that use its Subnet are affected.
-        for subnet in owners_of_old_pool(changed):
+        for subnet in owners_of_deleted_pool(changed):
             for vpc in self.objects.referring(Vpc, subnet):
                 yield from self.objects.referring(ServiceNATAttachment, vpc)
         match changed:
@@ -367,13 +373,13 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
         expected_name = generated_names.nat_attachment(attachment.spec.node_name, attachment.spec.vpc)
         is_ours = attachment.name == expected_name
         if vpc is None or node is None or not vpc.spec.nat_source_subnet or not is_ours:
-            await self.disown(attachment)
+            await self.delete(attachment)
             return
 
         label = vpc_label_value(vpc.name)
         if attachment.metadata.labels.get(VPC_LABEL) != label:  # an earlier release created it
             attachment = await self.store.label(attachment.with_metadata(labels={VPC_LABEL: label}))
-            self.learn(attachment)
+            self.cache_written(attachment)
 
         # In the cluster's own network the node has an address already. Elsewhere it claims one.
         claim = None
@@ -387,12 +393,12 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
             problem = f"Vpc {vpc.name} has no Subnet {subnet_name}: see the conditions of the Vpc"
         else:
             pool = generated_names.subnet_pool(subnet_name)
-            claim = await self.claim(attachment, pool, "status.assignedIP")
+            claim = await self.ensure_claim(attachment, pool, "status.assignedIP")
             address = claim.status.value.ip if claim else ""
-            problem = pending(claim)
-        await self.release(attachment, claim)  # deletes the attachment's other claims
+            problem = pending_message(claim)
+        await self.release_claims(attachment, keep=[claim])
 
         if _allocation_is_imminent(attachment, claim):
             return  # the allocation queues the attachment again
-        state = ready(True, "ReconcileSucceeded") if address else ready(False, "AddressPending", problem)
-        await self.report(attachment, state, assigned_ip=address)
+        readiness = ready(True, "ReconcileSucceeded") if address else ready(False, "AddressPending", problem)
+        await self.report(attachment, readiness, assigned_ip=address)

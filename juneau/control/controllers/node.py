@@ -75,7 +75,7 @@ class NodeController(Controller[Node]):
             if not self._has_attachment(name, vpc.name):
                 metadata = ObjectMeta(name=name, labels={VPC_LABEL: vpc_label_value(vpc.name)})
                 spec = ServiceNATAttachmentSpec(node_name=node.name, vpc=vpc.name)
-                await self.own(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
+                await self.ensure_owned(vpc, ServiceNATAttachment(metadata=metadata, spec=spec))
 
     async def _update_absent_label(self, node: Node) -> None:
         """Give a Node without juneau the label that tenants' Pods avoid, and take it from any other Node.
@@ -93,12 +93,12 @@ class NodeController(Controller[Node]):
         )
 
         if is_labelled and not needs_label:
-            self.learn(await self.store.remove_label(node, NODE_ABSENT))
+            self.cache_written(await self.store.remove_label(node, NODE_ABSENT))
         elif needs_label and not is_labelled:
             # The watch of Pods may be behind that of Nodes.
             listing = await self.store.list(Pod, Selector(node=node.name))
             if not _has_subnet_pods(listing.items):
-                self.learn(await self.store.label(node.with_metadata(labels={NODE_ABSENT: "true"})))
+                self.cache_written(await self.store.label(node.with_metadata(labels={NODE_ABSENT: "true"})))
 
     def _has_startup_taint(self, node: Node) -> bool:
         taint_keys = (STARTUP_TAINT, self.installation.startup_taint)

@@ -29,7 +29,7 @@ from juneau.control.controllers.base import (
     Controller,
     claimed_id,
     condition,
-    pending,
+    pending_message,
     ready,
 )
 from juneau.control.controllers.routes import (
@@ -51,12 +51,12 @@ class VpcPeeringController(Controller[VpcPeering]):
 
     async def reconcile(self, peering: VpcPeering) -> None:
         first_vpc, second_vpc = (Key("Vpc", name) for name in peering.spec.vpcs)
-        problem = self.missing(first_vpc, second_vpc)
+        problem = self.missing_object_condition(first_vpc, second_vpc)
         if problem is None and not _was_checked_for_overlaps(peering):
             refusals = cidr_overlaps.check_connection(
                 self.objects, first_vpc.name, [second_vpc], self.installation
             )
-            problem = self.refusal(peering, "Overlapping", refusals)
+            problem = self.refusal_condition(peering, "Overlapping", refusals)
         await self.report(peering, problem or ready(True, "ReconcileSucceeded"))
 
 
@@ -95,7 +95,7 @@ class TransitGatewayController(Controller[TransitGateway]):
         if existing is not None and existing.spec.transit_gateway != gateway.name:
             return None
         spec = TransitGatewayRouteTableSpec(transit_gateway=gateway.name)  # the routes are the user's
-        return await self.own(
+        return await self.ensure_owned(
             gateway, TransitGatewayRouteTable(metadata=ObjectMeta(name=gateway.name), spec=spec)
         )
 
@@ -118,17 +118,19 @@ class TransitGatewayAttachmentController(Controller[TransitGatewayAttachment]):
         foreign_tables = inter_vpc.check_tables_belong_to_gateway(
             self.objects, spec.transit_gateway, table_keys
         )
-        problem = self.missing(*required) or self.refusal(attachment, "RouteTableForeign", foreign_tables)
+        problem = self.missing_object_condition(*required)
+        if problem is None:
+            problem = self.refusal_condition(attachment, "RouteTableForeign", foreign_tables)
         if problem is None and not _was_checked_for_overlaps(attachment):
             overlaps = cidr_overlaps.check_connection(self.objects, spec.vpc, table_keys, self.installation)
-            problem = self.refusal(attachment, "Overlapping", overlaps)
+            problem = self.refusal_condition(attachment, "Overlapping", overlaps)
         await self.report(attachment, problem or ready(True, "ReconcileSucceeded"))
 
 
 class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
     kind = TransitGatewayRouteTable
     works_while_deleted = True
-    last = True
+    is_low_priority = True
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         match changed:
@@ -147,7 +149,7 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
 
     async def reconcile(self, table: TransitGatewayRouteTable) -> None:
         """Give the table its id, and write its static and propagated routes into its status."""
-        claim = await self.claim(table, generated_names.TRANSIT_TABLE_IDS, "status.tableID")
+        claim = await self.ensure_claim(table, generated_names.TRANSIT_TABLE_IDS, "status.tableID")
         table_id = claimed_id(claim)
 
         # Static routes always fit. The attachments share the remaining space, so that one Vpc with many
@@ -169,10 +171,10 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         async for route in paced(chain(self._static_routes(table), propagated)):
             routes.setdefault(route.dst, route)
 
-        if no_gateway := self.missing(Key("TransitGateway", table.spec.transit_gateway)):
+        if no_gateway := self.missing_object_condition(Key("TransitGateway", table.spec.transit_gateway)):
             readiness = no_gateway
         elif not table_id:
-            readiness = ready(False, "NotReady", pending(claim))
+            readiness = ready(False, "NotReady", pending_message(claim))
         else:
             readiness = ready(True, "ReconcileSucceeded")
 

@@ -64,6 +64,7 @@ class PodsOutsideSubnet:
         self._deletions = 0
 
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
+        """Keep track of the interfaces that report PodNotInSubnet, and of the Pods that may need deletion."""
         if isinstance(old, NetworkInterface):
             self._reported.pop(old.key, None)
         if isinstance(new, NetworkInterface):
@@ -77,6 +78,7 @@ class PodsOutsideSubnet:
             self._candidates[new.key] = new
 
     def collect(self) -> Iterator[Metric]:
+        """Yield the Prometheus metrics about Pods outside their Subnet."""
         text = "1 for a Pod that does not have the address which its Subnet has allocated."
         pods = GaugeMetricFamily(
             "juneau_controller_pod_not_in_subnet", text, labels=["pod_namespace", "pod_name", "pod_node"]
@@ -97,17 +99,20 @@ class PodsOutsideSubnet:
         """Delete the Pods of all nodes whose pause has ended."""
         self._deleted_uids &= {pod.metadata.uid for pod in self._candidates.values()}
         self._last_round_by_node = {
-            node: last for node, last in self._last_round_by_node.items() if now < last.began_at + _QUIET_S
+            node: last_round
+            for node, last_round in self._last_round_by_node.items()
+            if now < last_round.began_at + _QUIET_S
         }
 
         pods = [pod for pod in self._candidates.values() if pod.metadata.uid not in self._deleted_uids]
         for node in {pod.spec.node_name for pod in pods}:
-            last = self._last_round_by_node.get(node, _Round(now, pause_s=0))
-            if now >= last.began_at + last.pause_s:
-                self._last_round_by_node[node] = _Round(now, _BACKOFF.after(last.pause_s))
+            last_round = self._last_round_by_node.get(node, _Round(now, pause_s=0))
+            if now >= last_round.began_at + last_round.pause_s:
+                self._last_round_by_node[node] = _Round(now, _BACKOFF.after(last_round.pause_s))
                 await self._delete_all([pod for pod in pods if pod.spec.node_name == node])
 
     async def _delete_all(self, candidates: list[Pod]) -> None:
+        """Delete those of `candidates` that are still outside their Subnet. A failure is only logged."""
         for candidate in candidates:
             try:
                 await self._delete_if_outside(candidate.key)
@@ -118,6 +123,9 @@ class PodsOutsideSubnet:
                 log.warning("delete %s, which is outside its Subnet: %s (%s)", candidate, error, hint)
 
     async def _delete_if_outside(self, key: Key) -> None:
+        """Read the Pod again from the API server. If it is still outside its Subnet, delete it and write an
+        Event.
+        """
         pod = await self._store.get(Pod, key.name, key.namespace)
         if not _is_outside(pod):
             return

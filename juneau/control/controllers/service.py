@@ -57,11 +57,11 @@ class ServiceController(Controller[Service]):
         annotated = with_vpc(self.objects, service)
         if annotated is not service:
             service = await self.store.annotate(annotated)
-            self.learn(service)
+            self.cache_written(service)
         labels = self._missing_labels(service)
         if labels:
             service = await self.store.label(service.with_metadata(labels=labels))
-            self.learn(service)
+            self.cache_written(service)
 
         # None means that the Service should not have that condition.
         problem = await self._find_problem(service)
@@ -69,7 +69,7 @@ class ServiceController(Controller[Service]):
             SERVICE_READY: problem,
             NODE_PORTS: self._node_ports_condition(service, problem),
             CALLER_ADDRESSES: self._caller_addresses_condition(service),
-            ANNOTATION + WITHIN_LIMITS: self.above_limits(service),
+            ANNOTATION + WITHIN_LIMITS: self.size_limit_condition(service),
         }
         is_up_to_date = all(
             _reason_and_message(desired) == _reason_and_message(service.condition(type_))
@@ -84,7 +84,7 @@ class ServiceController(Controller[Service]):
             if desired is not None
         ]
         changed = service.model_copy(update={"status": ServiceStatus(conditions=conditions)})
-        self.learn(await self.store.apply_status(changed, self.manager))
+        self.cache_written(await self.store.apply_status(changed, self.field_manager))
 
     def _missing_labels(self, service: Service) -> dict[str, str]:
         """Return the labels that the mutating webhook would give a Service of a Vpc, and that it lacks
@@ -99,10 +99,11 @@ class ServiceController(Controller[Service]):
     async def _find_problem(self, service: Service) -> Condition | None:
         """Return a False Ready condition with the Service's first problem, or None if it has none."""
         if service.awaited_subnet:
-            return self.missing(Key("Subnet", service.awaited_subnet))
-        missing = None if service.vpc == DEFAULT_VPC else self.missing(Key("Vpc", service.vpc))
-        if missing:
-            return missing
+            return self.missing_object_condition(Key("Subnet", service.awaited_subnet))
+        if service.vpc != DEFAULT_VPC:
+            no_vpc = self.missing_object_condition(Key("Vpc", service.vpc))
+            if no_vpc:
+                return no_vpc
 
         # Check one EndpointSlice at a time, so that other work can run in between. Without any, check once.
         slices = self.objects.referring(EndpointSlice, service)

@@ -35,7 +35,7 @@ from juneau.control.api.resources import (
     now,
 )
 from juneau.control.api.resources.vpc import ADDRESSES_AVAILABLE, CALLER_RANGE
-from juneau.control.controllers.base import Controller, claimed_id, condition, pending, ready
+from juneau.control.controllers.base import Controller, claimed_id, condition, pending_message, ready
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.ids import DEFAULT_VPC_ID
 
@@ -93,14 +93,14 @@ class VpcController(Controller[Vpc]):
             claim = None
             vpc_id = DEFAULT_VPC_ID
         else:
-            claim = await self.claim(vpc, generated_names.VPC_IDS, "status.vpcID")
+            claim = await self.ensure_claim(vpc, generated_names.VPC_IDS, "status.vpcID")
             vpc_id = claimed_id(claim)
         table = await self._ensure_main_table(vpc)
         await self._ensure_endpoint_pool(vpc)
         caller_range = await self._ensure_caller_range(vpc)
 
         if not vpc_id:
-            readiness = ready(False, "NotReady", pending(claim))
+            readiness = ready(False, "NotReady", pending_message(claim))
         elif problem := self._why_not_ready(vpc, table):
             readiness = problem
         else:
@@ -130,7 +130,7 @@ class VpcController(Controller[Vpc]):
             caller_ranges=(caller_range,) if caller_range else (),
         )
         if caller_range is not None:
-            await self.record(vpc.key, caller_ranges.annotation_value(vpc, caller_range))
+            await self.record_addresses(vpc.key, caller_ranges.annotation_value(vpc, caller_range))
         if vpc.name != DEFAULT_VPC:  # it has no services, and a restore never creates it
             await self.annotate(vpc.key, storage_keys.annotation_of(vpc))
 
@@ -174,7 +174,7 @@ class VpcController(Controller[Vpc]):
         released_lease = caller_ranges.find_longest_released_lease(self.objects, self.installation, now())
         if released_lease is None:
             return None
-        await self.disown(released_lease)
+        await self.delete(released_lease)
         return caller_ranges.range_in(released_lease)
 
     def _caller_range_conditions(self, vpc: Vpc, cidr: IPv4Network | None) -> Iterator[Condition]:
@@ -182,7 +182,7 @@ class VpcController(Controller[Vpc]):
         range has ever changed.
         """
         if cidr is None and self._needs_caller_range(vpc):
-            self.again_after(vpc.key, _RETRY_S)
+            self.requeue_after(vpc.key, _RETRY_S)
             text = (
                 f"all ranges of {self.installation.caller_pool} are in use, or were until less than a day"
                 " ago, so Pods cannot call Services with caller addresses: enlarge the chart's callerPool"
@@ -217,7 +217,7 @@ class VpcController(Controller[Vpc]):
         if existing is not None and existing.spec.vpc != vpc.name:
             return None
         spec = RouteTableSpec(vpc=vpc.name)  # the routes are the user's
-        return await self.own(vpc, RouteTable(metadata=ObjectMeta(name=vpc.name), spec=spec))
+        return await self.ensure_owned(vpc, RouteTable(metadata=ObjectMeta(name=vpc.name), spec=spec))
 
     async def _ensure_endpoint_pool(self, vpc: Vpc) -> None:
         """Create or update the AllocationPool for the Vpc's `endpointPool`. If the Vpc no longer has that
@@ -227,11 +227,11 @@ class VpcController(Controller[Vpc]):
         pool_settings = vpc.spec.endpoint_pool
         if pool_settings is not None:
             spec = AllocationPoolSpec(type="ip", ip=endpoint_range(pool_settings.cidrs))
-            await self.own(vpc, AllocationPool(metadata=ObjectMeta(name=name), spec=spec))
+            await self.ensure_owned(vpc, AllocationPool(metadata=ObjectMeta(name=name), spec=spec))
             return
         old_pool = self.objects.get(AllocationPool, name)
         if old_pool is not None and not any(blocking_users(self.objects, old_pool)):
-            await self.disown(old_pool)
+            await self.delete(old_pool)
 
     def _snat_shortage_message(self, vpc: Vpc) -> str:
         """Return a message if the Vpc's natSourceSubnet is too small to give each node a SNAT address, and

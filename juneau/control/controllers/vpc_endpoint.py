@@ -31,11 +31,11 @@ from juneau.control.controllers import vpc_endpoint_pod_addresses as pod_address
 from juneau.control.controllers.base import (
     Controller,
     TryAgain,
-    absent,
+    address_kept_conditions,
     condition,
-    moved,
-    owners_of_old_pool,
-    pending,
+    not_found_condition,
+    owners_of_deleted_pool,
+    pending_message,
 )
 from juneau.control.controllers.vpc_endpoint_ingress_service import (
     Backends,
@@ -61,7 +61,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         """Yield the endpoints to reconcile after a change of another object."""
-        for vpc in owners_of_old_pool(changed):
+        for vpc in owners_of_deleted_pool(changed):
             yield from self.objects.referring(VpcEndpoint, vpc)
         for service in tenancy.services_affected_by(self.objects, changed, self.installation.tenancy):
             yield from self.objects.referring(VpcEndpoint, service)
@@ -92,10 +92,10 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         """
         vpc = self.objects.get(Vpc, endpoint.spec.vpc)
         if vpc is None:
-            text = absent(Key("Vpc", endpoint.spec.vpc)).message
+            text = not_found_condition(Key("Vpc", endpoint.spec.vpc)).message
             condition_types = ("AddressAllocated", "ServiceAccepted", "Ready")
             unavailable = [condition(type_, False, "VpcUnavailable", text) for type_ in condition_types]
-            await self.release(endpoint)
+            await self.release_claims(endpoint)
             await self.report(endpoint, *unavailable, address="", allocation_claim="", pod_addresses=())
             return
 
@@ -106,8 +106,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         else:
             pool = generated_names.endpoint_pool(vpc.name)
             requested = AllocationValue(ip=endpoint.spec.address)
-            claim = await self.claim(endpoint, pool, "status.address", requested)
-            allocated = condition("AddressAllocated", False, "Allocating", pending(claim))
+            claim = await self.ensure_claim(endpoint, pool, "status.address", requested)
+            allocated = condition("AddressAllocated", False, "Allocating", pending_message(claim))
         if claim and claim.status.value:
             allocated = condition("AddressAllocated", True, "Allocated", self._taken_names_message(endpoint))
 
@@ -120,7 +120,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         backends = await self._find_backends(endpoint) if published_address else Backends()
         endpoint, pod_claims = await self._assign_pod_addresses(endpoint, backends.pods)
         ingress = await self._reconcile_ingress_service(endpoint, published_address, readiness, backends)
-        await self.release(endpoint, claim, *pod_claims)
+        await self.release_claims(endpoint, keep=[claim, *pod_claims])
 
         new_conditions = [allocated, accepted]
         old_conditions = endpoint.status.conditions
@@ -135,13 +135,13 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         await self.report(
             endpoint,
             *new_conditions,
-            *moved(claim),
+            *address_kept_conditions(claim),
             readiness,
             conditions=old_conditions,
             address=address,
             allocation_claim=claim.name if claim else "",
         )
-        await self.record(endpoint.key, address)
+        await self.record_addresses(endpoint.key, address)
 
         # No event says when the API server will accept the ingress Service.
         if ingress and ingress.reason == "Refused":
@@ -191,18 +191,18 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         addresses = []
         pending_reason = ""
         for pod in (*kept, *new_pods):
-            claim = await self.claim(endpoint, pool, generated_names.pod_address_field(pod))
+            claim = await self.ensure_claim(endpoint, pool, generated_names.pod_address_field(pod))
             claims.append(claim)
             freed_at = kept[pod].freed_at if pod in kept else None
             if claim and claim.status.value:
                 addresses.append(PodAddress(pod=pod, address=claim.status.value.ip, freed_at=freed_at))
             else:
-                pending_reason = pending(claim)
+                pending_reason = pending_message(claim)
 
         # No event says when the address of a former backend may be released.
         seconds = pod_addresses.seconds_until_release(addresses, current_time)
         if seconds is not None:
-            self.again_after(endpoint.key, seconds)
+            self.requeue_after(endpoint.key, seconds)
 
         if limit:
             new_conditions = [pod_addresses.assigned_condition(addresses, backends, pending_reason)]
@@ -237,14 +237,14 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         ingress_service, slices = build_service_and_slices(endpoint, service, address, backends)
         restored_copies = list(find_restored_copies(self.objects, ingress_service))
         for copy in restored_copies:
-            await self.disown(copy)
+            await self.delete(copy)
 
         # Never overwrite somebody else's object that has one of the names.
         key = ingress_service_key(endpoint)
         existing = self.objects.at(key)
         if existing is not None and not existing.is_owned_by(endpoint):
             await self._delete_owned_objects(endpoint)
-            await self.collect(endpoint, existing)
+            await self.delete_if_of_earlier_owner(endpoint, existing)
             owners = existing.owners
             of_owner = f" of {owners[0].kind} {owners[0].name}" if owners else ""
             message = f"{key}{of_owner} exists already: delete one of them"
@@ -284,7 +284,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                 continue
             if old.is_owned_by(endpoint) and comparable_endpoints(old) != comparable_endpoints(new):
                 changed = old.model_copy(update={"endpoints": new.endpoints})
-                self.learn(await self.store.set_endpoints(changed))
+                self.cache_written(await self.store.set_endpoints(changed))
 
         desired_contents = [immutable_content(new) for new in desired]
         for owned in self.objects.owned(endpoint.metadata.uid):
@@ -292,7 +292,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                 isinstance(owned, Service | EndpointSlice)
                 and immutable_content(owned) not in desired_contents
             ):
-                await self.disown(owned)
+                await self.delete(owned)
 
     async def _delete_owned_objects(self, endpoint: VpcEndpoint) -> None:
         """Delete the endpoint's ingress Service and its EndpointSlices, if it has any."""

@@ -150,7 +150,7 @@ class EndpointSliceController(Controller[Service]):
     """
 
     kind = Service
-    last = True
+    is_low_priority = True
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         if isinstance(changed, Pod):
@@ -172,7 +172,7 @@ class EndpointSliceController(Controller[Service]):
                 await self.store.update(found.model_copy(update=changed))
         for owned in self.objects.owned(service.metadata.uid):
             if isinstance(owned, EndpointSlice) and owned.name not in wanted:
-                await self.disown(owned)
+                await self.delete(owned)
 
 
 def _slices(service: Service, pods: Sequence[Pod]) -> Iterator[EndpointSlice]:

@@ -199,7 +199,7 @@ class PodRuntime(Controller[Pod]):
         """Ask the node daemon to connect the Pod, by creating its NetworkEndpoint, and return whether that is
         ready. It does not wait.
         """
-        endpoint: Any = await self.own(pod, _endpoint(pod, interface, plan))
+        endpoint: Any = await self.ensure_owned(pod, _endpoint(pod, interface, plan))
         state = endpoint.status.condition("Ready") if endpoint else None
         if state is not None and state.status != "True":
             await self._report(pod, "Pending", reason=state.reason, message=state.message)
@@ -208,7 +208,7 @@ class PodRuntime(Controller[Pod]):
     async def _disconnect(self, pod: Pod, plan: PodPlan) -> None:
         """Disconnect the Pod from its network. Afterwards another Pod may get its address."""
         for endpoint in self.objects.referring(NetworkEndpoint, pod):
-            await self.disown(endpoint)
+            await self.delete(endpoint)
         if plan.host_netns:  # no node daemon disconnects it
             await in_thread(lambda: _remove_link(plan))
 
