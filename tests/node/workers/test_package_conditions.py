@@ -122,7 +122,7 @@ async def test_the_audit_names_a_package_of_the_values_that_is_not_installed(ser
     [pod] = server.objects.all(Pod)
     daemon = SimpleNamespace(name=pod.name, status=pod.status, is_ready=True)
     [finding] = virtual_service_checks.check_packages_on_node(
-        SimpleNamespace(daemon=lambda node: daemon), "n1"
+        SimpleNamespace(daemon_pod=lambda node: daemon), "n1"
     )
     assert finding.cause == (
         "package notes on node n1: it is not installed, but is named in serviceWorkers, serviceMemoryMiB"
