@@ -14,6 +14,7 @@ SHARDS = (FIRST, SECOND) if int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")
 CPU_BOUND = (
     "test_cluster_network_policy.py",
     "test_conformance.py",
+    "test_first_service.py",
     "test_killed_cluster_cleanup.py",
     "test_network_policy.py",
     "test_pod_lifecycle.py",

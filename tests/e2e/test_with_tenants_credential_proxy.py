@@ -25,6 +25,19 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.STRICT_TENANCY
 
 DAEMONS = "-n=juneau-system", "-l=app=juneau-node"
+TEAMS_RULES = """
+[[rule]]
+namespace = "{team}"
+service_account = "agent"
+vpc_storage_key = "{storage_key}"
+host = "api.example.com"
+allow = ["GET /v1/me"]
+key_file = "{team}-key"
+
+[host."api.example.com"]
+connect_to = "stand-in.default.svc.cluster.local:8443"
+ca_file = "stand-in-ca.crt"
+"""
 STREAMS = """
 import json, select, sys, time, urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -105,6 +118,20 @@ def helm(cluster, *arguments):
     subprocess.run([*command, "--namespace=juneau-tenants", "--wait"], check=True)
 
 
+def call(cluster, namespace, name):
+    curl = "curl", "-sS", "--max-time", "30", "https://api.example.com/v1/me"
+    return cluster.kubectl("exec", "--quiet", f"-n={namespace}", name, "--", *curl, check=False)
+
+
+def wait_for_answer(cluster, namespace, expected):
+    def has_it():
+        # A kubelet refreshes a Pod's Secrets when the Pod changes, and otherwise only every minute.
+        cluster.kubectl("annotate", "pod", *DAEMONS, "--overwrite", f"refresh={time.monotonic_ns()}")
+        return expected in call(cluster, namespace, "agent")
+
+    wait_until(has_it)
+
+
 @pytest.fixture(scope="module")
 def printed(juneau, release, folder, tmp_path_factory):
     """What the guide's commands for kind print."""
@@ -136,18 +163,17 @@ def test_a_pod_trusts_the_public_cas_and_ours(juneau, printed, folder):
     assert read("$SSL_CERT_FILE") == public + "\n" + (folder / "ca/ca.crt").read_text()
 
 
+def test_a_container_cannot_change_those_cas_but_can_write_beside_them(juneau, printed):
+    script = (
+        "rm -f $SSL_CERT_FILE; echo >$SSL_CERT_FILE; touch $SSL_CERT_FILE.own && grep -c BEGIN $SSL_CERT_FILE"
+    )
+    lines = juneau.kubectl("exec", "--quiet", "-n=ada", "agent", "--", "sh", "-c", f"exec 2>&-; {script}")
+    assert int(lines) > 100
+
+
 def test_tenants_with_equal_addresses_get_their_own_keys_and_another_account_gets_none(
     juneau, printed, folder
 ):
-    def call(namespace, name):
-        curl = "curl", "-sS", "--max-time", "30", "https://api.example.com/v1/me"
-        return juneau.kubectl("exec", "--quiet", f"-n={namespace}", name, "--", *curl, check=False)
-
-    def as_bob():
-        # A kubelet refreshes a Pod's Secrets when the Pod changes, and otherwise only every minute.
-        juneau.kubectl("annotate", "pod", *DAEMONS, "--overwrite", f"refresh={time.monotonic_ns()}")
-        return call("bob", "agent")
-
     helm(juneau, "install", "bob", ROOT / "deploy/tenant", f"--values={folder}/tenant.yaml")
     juneau.kubectl("wait", "--for=condition=Ready", "vpc/bob", "subnet/bob")
     juneau.kubectl("create", "serviceaccount", "agent", "-n=bob")
@@ -171,10 +197,10 @@ def test_tenants_with_equal_addresses_get_their_own_keys_and_another_account_get
         "patch", "secret/credential-proxy", "-n=juneau-system", "-p", json.dumps({"stringData": files})
     )
 
-    wait_until(lambda: '"user": "bob"' in as_bob())
-    assert '"user": "ada"' in call("ada", "agent")
+    wait_for_answer(juneau, "bob", '"user": "bob"')
+    assert '"user": "ada"' in call(juneau, "ada", "agent")
     refusal = "credential-proxy: no rule allows ServiceAccount ada/default to call api.example.com\n"
-    assert call("ada", "other") == refusal
+    assert call(juneau, "ada", "other") == refusal
     assert "stand-in-key-of" not in juneau.kubectl("logs", *DAEMONS, "--tail=-1")
 
 
@@ -185,3 +211,36 @@ def test_streams_of_ten_seconds_survive_a_release_of_the_package(juneau, printed
     say(f"streams during the release: {len(outcomes)}")
     assert set(outcomes) == {"50 words"}
     assert re.search(r"juneau-credential-proxy: .*2\.0", faults.plugin(juneau, "audit", None))
+
+
+def test_two_teams_each_apply_their_own_rules_and_key_without_a_conflict(juneau, printed, folder, tmp_path):
+    """The test of two tenants has created bob and his Pod."""
+
+    def apply_as(manager, *files):
+        create = "create", "secret", "generic", "credential-proxy", "-n=juneau-system", "--dry-run=client"
+        secret = juneau.kubectl(*create, "-o=yaml", *(f"--from-file={file}" for file in files))
+        juneau.kubectl("apply", "--server-side", f"--field-manager={manager}", "-f", "-", text=secret)
+
+    for team in ("ada", "bob"):
+        storage_key = key_of(Vpc.model_validate_json(juneau.kubectl("get", f"vpc/{team}", "-o=json")))
+        (tmp_path / f"{team}.rules.toml").write_text(TEAMS_RULES.format(team=team, storage_key=storage_key))
+        (tmp_path / f"{team}-key").write_text(f"stand-in-key-of-{team}")
+    (tmp_path / "rules.toml").touch()
+    of_operator = tmp_path / "rules.toml", *folder.glob("secret/*.pem"), folder / "secret/stand-in-ca.crt"
+
+    juneau.kubectl("delete", "-n=juneau-system", "secret/credential-proxy")
+    apply_as("operator", *of_operator)
+    wait_for_answer(juneau, "ada", "credential-proxy: no rule allows")
+
+    follow(juneau, "a team's file", GUIDE, folder=tmp_path)
+    wait_for_answer(juneau, "ada", '"user": "ada"')
+    assert "credential-proxy: no rule allows" in call(juneau, "bob", "agent")
+
+    # Nobody's next apply removes the files of another.
+    apply_as("team-bob", tmp_path / "bob.rules.toml", tmp_path / "bob-key")
+    follow(juneau, "a team's file", GUIDE, folder=tmp_path)
+    apply_as("operator", *of_operator)
+    wait_for_answer(juneau, "bob", '"user": "bob"')
+    assert '"user": "ada"' in call(juneau, "ada", "agent")
+    stored = json.loads(juneau.kubectl("get", "-n=juneau-system", "secret/credential-proxy", "-o=json"))
+    assert {"ada.rules.toml", "ada-key", "bob.rules.toml", "bob-key"} < stored["data"].keys()
