@@ -1,7 +1,7 @@
 """Measure `juneau fuzz`: `python -m bench.fuzz`. It fails if a result is wrong.
 
 The fuzzer must find five public bugs, but not in the releases that fix them. It installs these with pip.
-The same goes for three bugs and the models of `bench.fuzz_models`.
+The same goes for three bugs and the models of `bench.fuzz_models`, and three more and `bench.race_models`.
 With `--depth`, it shows instead how many cases a second aiosmtpd gets, and which share of branches they take.
 """
 
@@ -27,6 +27,10 @@ from bench import machine
 ROOT: Final = Path(__file__).parents[1]
 LIMIT_S: Final = 90
 """CPU seconds for one command, with the shrinking of its findings."""
+MODEL_SEARCH_S: Final = 30
+"""CPU seconds in which a model must find its bug."""
+MODEL_SHRINK_S: Final = 120
+"""CPU seconds in which Hypothesis must then shrink the model's example."""
 _ARCS: Final = "JUNEAU_BENCH_ARCS"
 _GET: Final = r"GET %s HTTP/1.1\r\nHost: a\r\n\r\n"
 _WEBSOCKET: Final = (
@@ -76,18 +80,43 @@ class ModelBug(NamedTuple):
     finding: str
     """A regular expression for the error and the smallest example. The fixed release must have no error."""
     machine: str
-    """The name of the class in `bench.fuzz_models`."""
+    """The model's module in `bench`, and its class."""
 
 
 MODEL_BUGS: Final = {
     "ping between compressed fragments": ModelBug(  # aiohttp#12988
-        "aiohttp", "3.14.1", "3.14.2", r"state\.echo\(.*pings=True", "PingsBetweenFragments"
+        "aiohttp", "3.14.1", "3.14.2", r"state\.echo\(.*pings=True", "fuzz_models:PingsBetweenFragments"
     ),
     "ping before the first message": ModelBug(
-        "aiohttp", "3.14.3", "3.14.4", r"(?s)1002 \(protocol error\).*state\.echo\(", "PingsBetweenMessages"
+        "aiohttp",
+        "3.14.3",
+        "3.14.4",
+        r"(?s)1002 \(protocol error\).*state\.echo\(",
+        "fuzz_models:PingsBetweenMessages",
     ),
     "paused connection in the pool": ModelBug(  # aiohttp#10169
-        "aiohttp", "3.11.10", "3.11.11", r"(?s)TimeoutError.*state\.request\(.*state\.request\(", "Downloads"
+        "aiohttp",
+        "3.11.10",
+        "3.11.11",
+        r"(?s)TimeoutError.*state\.request\(.*state\.request\(",
+        "fuzz_models:Downloads",
+    ),
+    "pong of a cancelled ping": ModelBug(
+        "websockets", "14.1", "14.2", r"(?s)InvalidStateError.*state\.ping\(", "race_models.websocket:Machine"
+    ),
+    "leak of a cancelled connect": ModelBug(
+        "websockets",
+        "10.1",
+        "10.2",
+        r"(?s)leak: .*a connection to.*state\.cancel_rule\(",
+        "race_models.websocket:Machine",
+    ),
+    "closed session ends the connection": ModelBug(
+        "asyncssh",
+        "2.16.0",
+        "2.17.0",
+        r"(?s)SSH connection closed.*state\.run_together\(",
+        "race_models.ssh:Machine",
     ),
 }
 _MAIL: Final = (
@@ -189,6 +218,8 @@ class Said(NamedTuple):
     findings: list[str]
     cases: int
     cpu_s: float
+    shrink_s: float = 0.0
+    """The CPU seconds for shrinking a model's example. They are not part of `cpu_s`."""
 
 
 def fuzz(server: str, messages: Iterable[str], first_path: Path, *flags: str, **environment: str) -> Said:
@@ -214,7 +245,7 @@ def fuzz(server: str, messages: Iterable[str], first_path: Path, *flags: str, **
 
 def run_model(machine_name: str, first_path: Path) -> Said:
     """`first_path`: where modules are looked up first."""
-    command = [sys.executable, "-P", "-m", "bench.fuzz_models", machine_name]
+    command = [sys.executable, "-P", "-m", "bench.run_model", machine_name]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (first_path, ROOT)))}
     said = Said(**json.loads(subprocess.check_output(command, env=environment)))
     print(*said.findings, sep="\n", file=sys.stderr)
@@ -232,7 +263,7 @@ def try_release(bug: Bug | ModelBug, version: str, libraries: Path) -> tuple[boo
 
 
 def find_bugs(names: Iterable[str], libraries: Path) -> bool:
-    print("| bug | release | found | other findings | CPU time |\n|---|---|---|---|---|")
+    print("| bug | release | found | other findings | CPU time | shrinking |\n|---|---|---|---|---|---|")
     is_right = True
     for name in names:
         bug = BUGS[name] if name in BUGS else MODEL_BUGS[name]
@@ -244,10 +275,13 @@ def find_bugs(names: Iterable[str], libraries: Path) -> bool:
                 "yes" if is_found else "no",
                 len(said.findings) - is_found,
             )
-            print(f"| {' | '.join(map(str, cells))} | {said.cpu_s:.0f} s |", flush=True)
+            shrinking = f"{said.shrink_s:.0f} s" if said.shrink_s else ""
+            print(f"| {' | '.join(map(str, cells))} | {said.cpu_s:.1f} s | {shrinking} |", flush=True)
             is_right &= is_found == (version == bug.broken) and said.cpu_s <= LIMIT_S
             if isinstance(bug, ModelBug) and version == bug.fixed:
                 is_right &= not said.findings
+            elif isinstance(bug, ModelBug):
+                is_right &= said.cpu_s <= MODEL_SEARCH_S and said.shrink_s <= MODEL_SHRINK_S
     return is_right
 
 

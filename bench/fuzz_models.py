@@ -1,27 +1,20 @@
-"""The models with which `bench.fuzz` finds public bugs of aiohttp: `python -m bench.fuzz_models CLASS`.
-
-They were written with knowledge of the bugs. The command prints the model's failures as JSON.
+"""The models with which `bench.fuzz` finds public bugs of aiohttp. They were written with knowledge of the
+bugs.
 """
 
 from __future__ import annotations
 
-import json
-import sys
-import time
-import traceback
 from collections.abc import AsyncIterator
 from typing import ClassVar
 
 import aiohttp
 from aiohttp import web
-from hypothesis import Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import Bundle, consumes, run_state_machine_as_test
+from hypothesis.stateful import Bundle, consumes
 from websockets.asyncio.client import connect
 
 from juneau.testing.fuzz import NetworkMachine, initialize, rule
 
-EXAMPLES = 100
 _FRAGMENTS = st.lists(st.text(), min_size=1, max_size=3)
 
 
@@ -62,8 +55,6 @@ class _WebSocketClient(NetworkMachine):
 
 
 class PingsBetweenMessages(_WebSocketClient):
-    """The first model of docs/tools/fuzz-with-hypothesis.md."""
-
     @rule(fragments=_FRAGMENTS)
     async def echo(self, fragments: list[str]) -> None:
         await self.socket.send(fragments)
@@ -113,24 +104,3 @@ class Downloads(NetworkMachine):
 
     async def teardown(self) -> None:  # type: ignore[override]
         await self.session.close()
-
-
-def main(class_name: str) -> None:
-    given = settings(
-        max_examples=EXAMPLES,
-        deadline=None,
-        database=None,
-        derandomize=True,
-        phases=[Phase.generate, Phase.shrink],
-    )
-    findings = []
-    try:
-        run_state_machine_as_test(globals()[class_name], settings=given)
-    except Exception as error:  # noqa: BLE001 (whatever the model fails with)
-        errors = error.exceptions if isinstance(error, ExceptionGroup) else [error]
-        findings = ["".join(traceback.format_exception_only(each)) for each in errors]
-    print(json.dumps({"findings": findings, "cases": EXAMPLES, "cpu_s": time.process_time()}))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])

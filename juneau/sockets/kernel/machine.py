@@ -12,6 +12,7 @@ from typing import Protocol
 
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.socket_options import SocketOptions
+from juneau.netstack.tcp import TcpConnection
 from juneau.sockets.kernel.file import File
 from juneau.sockets.kernel.ports import PortTable
 
@@ -108,6 +109,11 @@ class Machine(ABC):
     def flush_loopback(self) -> None:  # noqa: B027 (optional)
         """Deliver at once the packets that a simulated host has sent to itself, without running code of the
         program. Inside `through`, this does nothing.
+        """
+
+    def on_connection(self, conn: TcpConnection) -> None:  # noqa: B027 (optional)
+        """Note that the running code has opened or accepted `conn`, so that a check for leaks can say where.
+        Inside `through`, this does nothing.
         """
 
     @abstractmethod

@@ -291,6 +291,7 @@ class TcpSocketFile(SocketFile):
         self._conn = conn
         self.remote = conn.remote
         conn.user = self
+        self.machine.on_connection(conn)
         self._take_port(conn.local)
         self._apply_options()
         self.machine.settle_kernel()

@@ -1,6 +1,7 @@
 """Observes the server during one run: its write buffers, and what it leaves behind.
 
-The probes replace functions of the standard library for good, so they belong into a forked process.
+The `watch_` functions replace functions of the standard library for good, so they belong into a forked
+process.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from juneau.netstack.aio import TcpTransport
+from juneau.netstack.aio import AsyncStack, TcpTransport
+from juneau.netstack.tcp import TcpConnection
 from juneau.sockets.kernel.tcp_socket import TcpSocketFile
 from juneau.testing.fuzz.exceptions import own_frames, place_of, stack_of
 from juneau.testing.fuzz.ids import as_origin
@@ -108,17 +110,31 @@ class Resource(NamedTuple):
         return self.description.endswith(("within sleep", "time.sleep"))
 
 
-def running(bed: Testbed, boot: Boot) -> Iterator[Resource]:
-    """Yield the tasks and busy threads of a host."""
+def tasks_of(bed: Testbed, boot: Boot) -> list[asyncio.Task[Any]]:
+    """Return the unfinished tasks of a host, including those on the event loops of its threads."""
     net = bed.net
     tasks = net.loop.tasks(boot)
     with outside_simulation():
         tasks += [
             t for loop, of in net.loop.uncaught.loops.items() if of is boot for t in asyncio.all_tasks(loop)
         ]
-    for task in tasks:
+    return tasks
+
+
+def connections_of(bed: Testbed, boot: Boot, *stacks: AsyncStack) -> list[TcpConnection]:
+    """Return the connections that the code of a host has not closed. `stacks` are those of that host."""
+    connections = [conn for aio in stacks for conn in aio.stack.tcp.connections()]
+    for file in bed.net.descriptors._files.values():  # after a reset, only the descriptor is left
+        if isinstance(file, TcpSocketFile) and file.machine is boot and file._conn is not None:
+            connections.append(file._conn)
+    return [conn for conn in dict.fromkeys(connections) if not conn.detached]
+
+
+def running(bed: Testbed, boot: Boot) -> Iterator[Resource]:
+    """Yield the tasks and busy threads of a host."""
+    for task in tasks_of(bed, boot):
         yield Resource(f"task {getattr(task.get_coro(), '__qualname__', '')}", describe(task, "task"))
-    for ident, thread in net.threads._threads.items():
+    for ident, thread in bed.net.threads._threads.items():
         if thread.boot is boot:
             stack = traceback.walk_stack(sys._current_frames()[ident])
             own = [(f.f_code, line) for f, line in stack if not f.f_code.co_filename.startswith(RUNTIME)]
@@ -131,18 +147,11 @@ def running(bed: Testbed, boot: Boot) -> Iterator[Resource]:
 
 def resources(bed: Testbed) -> Iterator[Resource]:
     """Yield the server's tasks, busy threads and open connections."""
-    net = bed.net
     boot = bed.host.boot
     yield from running(bed, boot)
-    stacks = boot.aio, *bed.stacks_of_vpcs().values()
-    connections = {conn for aio in stacks for conn in aio.stack.tcp.connections()}
-    for file in net.descriptors._files.values():  # after a reset, only the descriptor is left
-        if isinstance(file, TcpSocketFile) and file.machine is boot and file._conn is not None:
-            connections.add(file._conn)
-    for conn in connections:
-        if not conn.detached:
-            kind = CONNECTION if conn.local.port == bed.port else _OWN_CONNECTION
-            yield Resource(kind, f"{kind}, in state {conn.state.name}")
+    for conn in connections_of(bed, boot, boot.aio, *bed.stacks_of_vpcs().values()):
+        kind = CONNECTION if conn.local.port == bed.port else _OWN_CONNECTION
+        yield Resource(kind, f"{kind}, in state {conn.state.name}")
 
 
 def watch_handshakes(errors: list[str]) -> None:

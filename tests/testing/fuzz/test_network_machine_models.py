@@ -1,6 +1,8 @@
-"""Whole models on a `NetworkMachine`: those of the guide, and redis-py on the example of a proxy."""
+"""Whole models on a `NetworkMachine`: those of the guide, and client libraries on the example services."""
 
+import asyncio
 import importlib
+import itertools
 import runpy
 import shlex
 import shutil
@@ -12,7 +14,7 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import strategies as st
 
-from juneau.testing.fuzz import NetworkMachine, rule
+from juneau.testing.fuzz import NetworkMachine, initialize, rule
 from tests.docs.doc_blocks import ROOT, block
 from tests.testing.fuzz.models import smallest_failure
 from tests.timing.waiting import wait_until
@@ -136,6 +138,13 @@ def redis_port(require):
             server.terminate()
 
 
+def set_up_redis(network, cache, redis_port):
+    with pytest.importorskip("redis").Redis("127.0.0.1", redis_port) as admin:
+        admin.flushall()
+    network.real_server(cache["REDIS"][0], redis_port, port=6379, pace_s=0)
+    network.secrets |= {vpc: f"{vpc}-password".encode() for vpc in ("blue", "green")}
+
+
 def cache_machine(cache, redis_port):
     redis = pytest.importorskip("redis")
     importlib.import_module("redis.asyncio")
@@ -150,10 +159,7 @@ def cache_machine(cache, redis_port):
         date = datetime.now(UTC)
 
         def setup_network(self, network):
-            with redis.Redis("127.0.0.1", redis_port) as admin:
-                admin.flushall()
-            network.real_server(cache["REDIS"][0], redis_port, port=6379, pace_s=0)
-            network.secrets |= {vpc: f"{vpc}-password".encode() for vpc in self.vpcs}
+            set_up_redis(network, cache, redis_port)
 
         def __init__(self):
             super().__init__()
@@ -212,3 +218,124 @@ def test_a_model_with_redis_py_finds_a_proxy_that_keeps_its_first_user(cache, re
     _, steps = smallest_failure(Machine, stateful_step_count=10)
     assert len(steps) == 2
     assert ["vpc='blue'" in step for step in steps] in ([True, False], [False, True])
+
+
+# With all faults and the check for leaks, correct clients and our example services raise no false alarm.
+
+few_or_200_examples = pytest.mark.parametrize("examples", [5, pytest.param(200, marks=pytest.mark.soak)])
+
+
+class AllFaults(NetworkMachine):
+    faults = "split", "loss", "delay", "pause", "reset", "outage"
+    finds_races = True
+
+
+def guides_concurrent_calls():
+    """Return the guide's rule that runs the machine's method `call_and_check` several times at once."""
+    names = {"asyncio": asyncio, "rule": rule, "st": st}
+    exec(block(GUIDE, "concurrent calls", "python"), names)
+    return names["call_together"]
+
+
+@few_or_200_examples
+def test_httpx_passes_with_all_faults(examples):
+    httpx = pytest.importorskip("httpx")
+
+    class Machine(AllFaults):
+        server = f"{ROOT}/examples/asgi_app.py:AsgiApp"
+
+        @initialize()
+        async def open(self):
+            # A shorter idle timeout than uvicorn's avoids the race that the reference describes.
+            limits = httpx.Limits(max_connections=2, keepalive_expiry=2)
+            url = f"http://{self.address}"
+            self.client = httpx.AsyncClient(base_url=url, limits=limits, trust_env=False, verify=False)
+            self.sizes = itertools.cycle([0, 1, 2, 3_000, 5])
+
+        async def call_and_check(self):
+            size = next(self.sizes)
+            try:
+                response = await self.client.put("/", content=bytes(size))
+            except httpx.TransportError as error:
+                if not self.excuse_failure(error):
+                    raise
+            else:
+                assert response.text.endswith(f"PUT of {size} bytes\n")
+
+        call_together = guides_concurrent_calls()
+
+        async def teardown(self):
+            await self.client.aclose()
+
+    assert smallest_failure(Machine, max_examples=examples, stateful_step_count=15) == (None, [])
+
+
+@few_or_200_examples
+def test_websockets_passes_with_all_faults(examples):
+    websockets = pytest.importorskip("websockets")
+    pytest.importorskip("aiohttp")
+
+    class Machine(AllFaults):
+        server = f"{ROOT}/examples/aiohttp_app.py:AiohttpApp"
+        socket = None
+
+        @rule(fragments=st.lists(st.text(max_size=5), min_size=1, max_size=3), pings=st.booleans())
+        async def echo(self, fragments, pings):
+            try:
+                if self.socket is None:
+                    self.socket = await websockets.connect(f"ws://{self.address}/echo", proxy=None)
+                await self.socket.send(fragments)
+                if pings:
+                    await (await self.socket.ping())
+                assert await self.socket.recv() == "".join(fragments)
+            except (OSError, websockets.ConnectionClosed, websockets.InvalidMessage) as error:
+                if not self.excuse_failure(error):
+                    raise
+                await self.teardown()
+
+        async def on_cancel(self):
+            await self.teardown()
+
+        async def teardown(self):
+            if self.socket is not None:
+                await self.socket.close()
+                self.socket = None
+
+    assert smallest_failure(Machine, max_examples=examples, stateful_step_count=15) == (None, [])
+
+
+@few_or_200_examples
+def test_redis_py_passes_with_all_faults(cache, redis_port, examples):
+    redis = pytest.importorskip("redis")
+    importlib.import_module("redis.asyncio")
+
+    class Machine(AllFaults):
+        server = cache["Cache"]
+        vpcs = ("blue",)
+        date = datetime.now(UTC)
+
+        def setup_network(self, network):
+            set_up_redis(network, cache, redis_port)
+
+        @initialize()
+        async def open(self):
+            self.client = redis.asyncio.Redis(host=self.address)
+            self.count = 0
+
+        async def call_and_check(self):
+            """Each call has a key of its own, because a cancelled `set` may take effect at any later time."""
+            self.count += 1
+            key = f"blue:{self.count}"
+            try:
+                assert await self.client.set(key, key) is True
+                assert await self.client.get(key) == key.encode()
+            except (redis.ConnectionError, redis.TimeoutError) as error:
+                if not self.excuse_failure(error):
+                    raise
+
+        call_together = guides_concurrent_calls()
+
+        async def teardown(self):
+            await self.client.aclose()
+
+    assert smallest_failure(Machine, max_examples=examples, stateful_step_count=15) == (None, [])

@@ -1,14 +1,14 @@
 """`NetworkMachine`: a Hypothesis state machine whose rules may be async, and may use a client library.
 
-`machine` has what users subclass and import. `example` runs the network of one example, and `faults` has the
-effects of the built-in rules. `real_network_guard` watches the code that runs between rules, and `reports`
-helps to report a failure.
+`machine` has what users subclass and import, and `example` runs the network of one example. `drawing` chooses
+the faults for each rule. `faults` applies those of the network, and `interruptions` those of the event loop.
+`leaks` checks what is left after `teardown`. `real_network_guard` watches the code that runs between rules,
+and `reports` helps to report a failure.
 
 Unlike a `ServerMachine`, a `NetworkMachine` does not fork. Its rules hold objects of a client library, and
 bundles and preconditions must see those objects. We tried a twin of the machine in a forked process, but
 preconditions cannot read the model there. The price is that a server's global variables outlast an example,
-and that only a real timeout ends an endless loop. The fuzzer's check for leaks is left out too: it repeats an
-example, and a model's rules cannot be repeated on the same server.
+and that only a real timeout ends an endless loop.
 
 Patching the standard library for each step costs about 2 ms. In return, a machine whose `teardown` is never
 called leaves no simulated clock or socket behind. Faults that make a call fail are opt-in, because the model

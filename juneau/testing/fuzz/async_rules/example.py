@@ -20,7 +20,7 @@ from hypothesis.errors import HypothesisException, StopTest
 
 from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.types import SECOND
-from juneau.testing.fuzz.async_rules import real_network_guard
+from juneau.testing.fuzz.async_rules import leaks, real_network_guard
 from juneau.testing.fuzz.async_rules.faults import Faults
 from juneau.testing.fuzz.async_rules.reports import StepCancelled, capture_path, interruptible
 from juneau.testing.fuzz.exceptions import summarize
@@ -48,6 +48,7 @@ class Example:
         date: datetime | None,
         may_raise: type[BaseException] | tuple[type[BaseException], ...],
         timeout_s: float,
+        checks_leaks: bool,
     ) -> None:
         """Start the server, and add the hosts of its clients. `name` is that of the machine's class."""
         self._name = name
@@ -78,6 +79,7 @@ class Example:
 
         self._has_started = True
         self.faults = Faults(self.bed, self.clients)
+        self._leak_check = leaks.LeakCheck(self.bed, self.clients) if checks_leaks else None
         # All async steps share one task, because a task group must end in the task that began it.
         self._task = FixtureTask(self.clients[0], name, {})
         real_network_guard.refuse_port(self.bed.port)
@@ -114,13 +116,16 @@ class Example:
     ) -> Any:
         """Call `step` on the first client's host, await it if it is async, and return its result.
 
-        With `has_faults`, the planned faults apply to it. `waits_s` is added to its time limit.
+        With `has_faults`, the planned faults apply to it, and the result may be `INTERRUPTED`. `waits_s` is
+        added to its time limit.
         """
         __tracebackhide__ = True
         if self.is_in_step:  # one rule calls another
             return step() if self.net.loop.is_running() else self._awaited(step())
 
         self.net.threads.stalls.clear()
+        if has_faults:
+            waits_s += self.faults.interruptions.planned_stall_s
         try:
             return self._run_on_host(name, step, has_faults, self._timeout_s + waits_s)
         except (HypothesisException, StopTest, KeyboardInterrupt):  # no failure of the example, as `assume`
@@ -139,6 +144,12 @@ class Example:
             )
         self.run_step("let_time_pass", lambda: asyncio.sleep(seconds), waits_s=seconds)
 
+    def check_leaks(self) -> None:
+        """Raise AssertionError if the model checks for leaks, and something is not released."""
+        __tracebackhide__ = True
+        if self._leak_check is not None:
+            self.run_step("teardown", self._leak_check.run, waits_s=leaks.LONGEST_S)
+
     def _run_on_host(self, name: str, step: Callable[[], Any], has_faults: bool, limit_s: float) -> Any:
         __tracebackhide__ = True
         faults = self.faults.during_rule() if has_faults else contextlib.nullcontext(False)
@@ -150,7 +161,10 @@ class Example:
             with self._patched(), self.net.entered(self.clients[0]), _as_current_loop(self.net.loop):
                 try:
                     with faults as may_be_held_up, self._time_limit(name, limit_s):
-                        result = self._awaited(step())
+                        if has_faults:
+                            result = self.faults.interruptions.run_rule(step, self._awaited)
+                        else:
+                            result = self._awaited(step())
                 except HypothesisException:
                     raise
                 except Exception as error:  # noqa: BLE001 (it is raised below)
@@ -174,6 +188,7 @@ class Example:
                 raise
         finally:
             self.is_in_step = False
+            self.faults.after_step()
         if failure is not None:
             raise failure
         return result

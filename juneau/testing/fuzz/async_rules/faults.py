@@ -1,7 +1,7 @@
 """The faults between the clients and the server of a `NetworkMachine`.
 
-A built-in rule only plans a fault, which then lasts for the user's next rule. So a shrunk example shows the
-fault directly before the rule that it breaks, and faults cannot pile up until a correct client times out.
+A fault is first planned, and then lasts for the user's next rule. So a shrunk example shows the fault
+directly before the rule that it breaks, and faults cannot pile up until a correct client times out.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ import functools
 from collections.abc import Iterator
 from typing import Final
 
-from juneau.netstack.tcp import TcpConnection, output, transitions
+from juneau.netstack.tcp import State, TcpConnection, output, transitions
 from juneau.netstack.types import SECOND, CloseReason, format_ip
+from juneau.testing.fuzz.async_rules.interruptions import Interruptions
 from juneau.testing.fuzz.run import FLIGHT_S
 from juneau.testing.fuzz.target import Testbed
 from juneau.testing.network import Delay, Host, Partition, Split
@@ -43,6 +44,17 @@ class Faults:
         self._delayed_until = 0.0
         """The virtual time by which the last delayed packet has arrived."""
         self._observed: set[Host] = set()
+        self.interruptions = Interruptions(self._net, self._on_interruption)
+
+        self._broken_connections = 0
+        """The number of connections that faults have ended, less the failed calls that these have excused."""
+        self._failures_in_rule = 0
+        """The number of the running rule's failed calls that an outage or a stall has excused."""
+        self._is_rule_broken = False
+        """Whether the running rule has had an outage, or has met a connection that a fault has ended."""
+        self._at_risk: set[TcpConnection] = set()
+        """The connections that were open at an outage or a long stall, whose timeouts may end them."""
+
         self._net.wire.most_pieces = _MOST_PIECES
 
     def _servers(self) -> list[Host]:
@@ -85,6 +97,8 @@ class Faults:
                     undo.callback(self._net.clock.call_later(round(seconds * SECOND), end).cancel)
                 if seconds == OUTAGE_S:
                     self.breaks += 1
+                    self._is_rule_broken = True
+                    self._at_risk |= self._open_connections()
 
             self._is_counting = True
             try:
@@ -92,6 +106,40 @@ class Faults:
             finally:
                 self._is_counting = False
                 self._packets_until_reset = 0
+
+    def _on_interruption(self, may_end_connections: bool) -> None:
+        self.breaks += 1
+        if may_end_connections:
+            self._at_risk |= self._open_connections()
+
+    def excuse_failure(self, error: BaseException) -> bool:
+        """Return whether a fault explains that a call has failed with `error`, and count that failure."""
+        if not self._is_rule_broken and not self.interruptions.stall_explains(error):
+            if not self._broken_connections:
+                return False
+            # Several calls may share the broken connection, so the rule's further failures are excused too.
+            self._is_rule_broken = True
+
+        if self._broken_connections:
+            self._broken_connections -= 1
+        else:
+            self._failures_in_rule += 1
+        return True
+
+    def after_step(self) -> None:
+        """Count the connections that timeouts have ended without a failed call. The client may notice such an
+        end only in a later rule.
+        """
+        if self._at_risk:
+            ended = self._at_risk - self._open_connections()
+            self._broken_connections += max(0, len(ended) - self._failures_in_rule)
+        self._at_risk = set()
+        self._failures_in_rule = 0
+        self._is_rule_broken = False
+
+    def _open_connections(self) -> set[TcpConnection]:
+        found = [each for host in self._clients if host.up for each in self._connections_to_server(host)]
+        return {each for each in found if each.state is State.ESTABLISHED and not each.detached}
 
     def _end(self, fault: LinkFault) -> None:
         if fault in self._active:
@@ -114,6 +162,8 @@ class Faults:
             if not host.up:
                 continue
             for connection in self._connections_to_server(host):
+                if not connection.detached:  # otherwise the client has closed it already
+                    self._broken_connections += 1
                 output.send_reset(connection, now)
                 transitions.finish(connection, CloseReason.RESET)
             host.boot.settle_kernel()

@@ -29,11 +29,12 @@ from typing import Any, ClassVar, Final, TypeAlias
 
 import hypothesis
 from hypothesis import Phase, stateful
-from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine
 
+from juneau.testing.fuzz.async_rules import drawing
 from juneau.testing.fuzz.async_rules.example import Example, running_on
 from juneau.testing.fuzz.async_rules.faults import OUTAGE_S
+from juneau.testing.fuzz.async_rules.interruptions import INTERRUPTED
 from juneau.testing.fuzz.async_rules.reports import Interrupted
 from juneau.testing.fuzz.machine_run import LOSS_S
 from juneau.testing.fuzz.options import check_call_runs, check_outside_network, faults_of, steps_of
@@ -42,23 +43,10 @@ from juneau.testing.fuzz.target import FuzzError, Target, load_for_tenants, load
 from juneau.testing.network import Host, Network
 from juneau.testing.network.scheduler.loop import running_boot
 
-_DIRECTIONS: Final = st.sampled_from(["request", "reply"])
-_FAULTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
-    # Half of the sizes are small, because a piece of most other sizes holds a whole short message.
-    "split": ("split_segments", {"size": st.integers(1, 4) | st.integers(1, 64)}),
-    "loss": ("lose_packets", {"direction": _DIRECTIONS}),
-    "delay": ("delay_packets", {"ms": st.sampled_from([1, 10, 100])}),
-    "pause": ("let_time_pass", {}),  # it draws from the class's `pauses_s`
-    "reset": ("reset_connections", {"after_packets": st.integers(0, 12)}),
-    "outage": ("begin_outage", {"direction": _DIRECTIONS}),
-}
-"""The method of each fault, and the strategies for its arguments."""
 _TCP_FAULTS: Final = "split", "loss", "delay", "pause"
 """The default faults, which break no connection."""
 _UDP_FAULTS: Final = "delay", "pause"
 """The default faults for a UDP server. UDP repeats no lost datagram, so a model would have to expect loss."""
-_FAULT_RULE: Final = "_rule_of_fault_"
-"""The prefix of the class attributes in which Hypothesis finds the built-in rules."""
 _END_S: Final = 1.0
 """The virtual seconds that the server gets after `teardown`, in which it may fail on a closed connection."""
 
@@ -67,38 +55,54 @@ _Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 def rule(**arguments: Any) -> _Decorator:
     """Hypothesis' `rule` for a `NetworkMachine`. The method runs on a simulated host, and may be async."""
-    return _on_host(stateful.rule(**arguments), has_faults=True)
+    has_target = arguments.get("target") is not None or bool(arguments.get("targets"))
+    return _on_host(stateful.rule(**arguments), "rule", has_target=has_target)
 
 
 def initialize(**arguments: Any) -> _Decorator:
     """Hypothesis' `initialize` for a `NetworkMachine`. The method runs on a simulated host, and may be
     async.
     """
-    return _on_host(stateful.initialize(**arguments), has_faults=False)
+    return _on_host(stateful.initialize(**arguments), "initialize")
 
 
 def invariant(*, check_during_init: bool = False) -> _Decorator:
     """Hypothesis' `invariant` for a `NetworkMachine`. The method runs on a simulated host, and may be async.
     It gets no faults.
     """
-    return _on_host(stateful.invariant(check_during_init=check_during_init), has_faults=False)
+    return _on_host(stateful.invariant(check_during_init=check_during_init), "invariant")
 
 
-def _on_host(of_hypothesis: _Decorator, *, has_faults: bool) -> _Decorator:
+def _on_host(of_hypothesis: _Decorator, role: str, *, has_target: bool = False) -> _Decorator:
+    """`role` is the name of the decorator. `has_target` says whether a rule's result goes into a bundle."""
+
     def decorate(method: Callable[..., Any]) -> Callable[..., Any]:
         check_call_runs(method.__qualname__, inspect.unwrap(method), is_awaited=True)
+        is_async = inspect.iscoroutinefunction(inspect.unwrap(method))
 
         @functools.wraps(method)
         def run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
             __tracebackhide__ = True
             step = functools.partial(method, self, *args, **kwargs)
-            if isinstance(self, NetworkMachine):
-                return self._example.run_step(method.__name__, step, has_faults=has_faults)
-            if inspect.iscoroutinefunction(inspect.unwrap(method)):
-                raise FuzzError(f"{method.__qualname__}: it is async (derive the class from NetworkMachine)")
-            return step()
+            if not isinstance(self, NetworkMachine):
+                if is_async:
+                    raise FuzzError(
+                        f"{method.__qualname__}: it is async (derive the class from NetworkMachine)"
+                    )
+                return step()
 
-        run.runs_on_host = True  # type: ignore[attr-defined]
+            example = self._example
+            if role != "rule" or example.is_in_step:
+                return example.run_step(method.__name__, step)
+
+            self._fault_drawer.plan_faults(is_async=is_async)
+            result = example.run_step(method.__name__, step, has_faults=True)
+            if result is not INTERRUPTED:
+                return result
+            example.run_step("on_cancel", self.on_cancel)
+            return stateful.multiple() if has_target else None
+
+        run.runs_on_host = role  # type: ignore[attr-defined]
         return of_hypothesis(run)
 
     return decorate
@@ -112,6 +116,7 @@ class _StartsServer(stateful.StateMachineMeta):
         machine: Any = cls.__new__(cls, *args, **kwargs)  # type: ignore[arg-type]
         example = machine._example = machine._start_example()
         try:
+            machine._fault_drawer = drawing.FaultDrawer(machine, _faults_of(cls, is_udp=example.bed.udp))
             example.run_step("__init__", functools.partial(machine.__init__, *args, **kwargs))
         except BaseException:  # Hypothesis calls no `teardown` then
             example.close(has_failed=True)
@@ -126,7 +131,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
 
     Subclass it, set `server`, and write rules with `rule`, `initialize` and `invariant` of this module. They
     may be async or blocking, and run on a simulated host, as do `__init__` and `teardown`. Connect to
-    `address` and `port`. Built-in rules add faults of the network.
+    `address` and `port`. Hypothesis draws faults for each rule, such as lost packets.
 
     Each example gets a new network, and starts the server again. An example also fails if the server or a
     client's background task does not catch an exception, or if a rule can never finish. The error then has a
@@ -147,11 +152,20 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
     and settings, and each has a Pod in the namespace of its name, unless `setup_network` creates others.
     """
     faults: ClassVar[Collection[str] | None] = None
-    """The names of the built-in rules to use. The default is "split", "loss", "delay" and "pause", and for a
-    UDP server "delay" and "pause". The model must expect failed calls if you add "reset" or "outage".
+    """The names of the faults to draw. The default is "split", "loss", "delay" and "pause", and for a UDP
+    server "delay" and "pause". If you add "reset" or "outage", the model must expect failed calls; see
+    `excuse_failure`. If you add "stall" or "cancel", see `on_cancel`.
+    """
+    finds_races: ClassVar[bool] = False
+    """Whether to add "stall" and "cancel" to `faults`, and to check for leaks."""
+    checks_leaks: ClassVar[bool | None] = None
+    """Whether an example fails if the clients have a task or a TCP connection left after `teardown`, or if
+    the server keeps a connection that they have closed. The default is the value of `finds_races`.
     """
     pauses_s: ClassVar[Sequence[float]] = 0.1, 7, 61
     """The virtual seconds that the fault "pause" chooses from."""
+    stalls_s: ClassVar[Sequence[float]] = 0.06, 1.1, 7
+    """The virtual seconds that the fault "stall" chooses from. One must exceed the timeout to be tested."""
     timeout_s: ClassVar[float] = PATIENCE_S
     """The virtual seconds after which a rule counts as one that can never finish."""
     may_raise: ClassVar[type[BaseException] | tuple[type[BaseException], ...]] = ()
@@ -160,6 +174,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
     """The hosts' wall clock at the start of each example, as for `Network`."""
 
     _example: Example
+    _fault_drawer: drawing.FaultDrawer
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -190,8 +205,18 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
 
     @property
     def breaks(self) -> int:
-        """How often the faults "reset" and "outage" have occurred in this example."""
+        """How often the faults "reset", "outage", "stall" and "cancel" have occurred in this example. To
+        learn whether a call may fail, use `excuse_failure`.
+        """
         return self._example.faults.breaks
+
+    def excuse_failure(self, error: BaseException) -> bool:
+        """Return whether a fault explains that a call has failed with `error`. Call it once for each failure.
+
+        An outage excuses the failures in its rule, and a stall the timeouts in its rule. Each connection that
+        a fault has ended excuses one failure, then or later, and the further failures in the same rule.
+        """
+        return self._example.faults.excuse_failure(error)
 
     @contextlib.contextmanager
     def on(self, where: str | Host) -> Iterator[Host]:
@@ -216,7 +241,14 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
     def teardown(self) -> Any:
         """Do nothing. Override this to close your clients. The override may be async."""
 
-    # The faults. `_add_fault_rules` makes a rule of each one that the subclass uses.
+    def on_cancel(self) -> Any:
+        """Do nothing. This runs after a rule was cancelled, or has raised a timeout that a stall has caused.
+
+        The rule's call may or may not have reached the server. Override this to bring your model up to date,
+        for example by reconnecting. The override may be async, and gets no faults.
+        """
+
+    # The faults. A test may call these methods itself, as a shrunk example shows.
 
     def split_segments(self, size: int) -> None:
         """During the next rule, let TCP data arrive in pieces of `size` bytes. A large packet gets larger
@@ -255,6 +287,22 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         """
         self._example.faults.plan_loss(direction, OUTAGE_S)
 
+    def stall_loop(self, iteration: int, seconds: float) -> None:
+        """Block the event loop for `seconds` once it has run `iteration` iterations of the next rule, as if
+        the process were busy. The timeouts of the client and of the server that expire meanwhile then fire.
+        """
+        _check_iteration("stall_loop", iteration)
+        if not 0 < seconds < math.inf:
+            raise FuzzError(f"stall_loop: seconds={seconds!r} (pass a finite number above 0)")
+        self._example.faults.interruptions.plan_stall(iteration, seconds)
+
+    def cancel_rule(self, iteration: int) -> None:
+        """Cancel the next rule once the event loop has run `iteration` iterations of it, as `asyncio.timeout`
+        would. With 1, that is at its first `await` that waits. A blocking rule is not cancelled.
+        """
+        _check_iteration("cancel_rule", iteration)
+        self._example.faults.interruptions.plan_cancel(iteration)
+
     # The start and the end of an example
 
     def _start_example(self) -> Example:
@@ -262,7 +310,6 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         kind = type(self)
         _check_definition(kind)
         check_outside_network()
-        given = None if kind.faults is None else faults_of(kind, _FAULTS)
 
         def start(server: Any) -> Example:
             __tracebackhide__ = True
@@ -276,6 +323,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
                 date=kind.date,
                 may_raise=kind.may_raise,
                 timeout_s=kind.timeout_s,
+                checks_leaks=kind.finds_races if kind.checks_leaks is None else kind.checks_leaks,
             )
 
         # The server is loaded for each example, so that a service is a new object.
@@ -289,9 +337,6 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
                 example = start(load_server(server, None, None, as_service=True))
             except Exception:  # noqa: BLE001 (the first error is the more likely cause)
                 raise error from error.__cause__
-
-        default = _UDP_FAULTS if example.bed.udp else _TCP_FAULTS
-        _add_fault_rules(kind, frozenset(default if given is None else given))
         return example
 
     def _on_teardown(self) -> Any:
@@ -314,6 +359,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         try:
             if failure is None:
                 example.run_step("teardown", close_clients)
+                example.check_leaks()
                 example.wait(_END_S)
             elif not isinstance(failure, Interrupted):  # without a time limit, `teardown` could hang too
                 _tear_down_after(failure, example, close_clients)
@@ -322,6 +368,20 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
             raise
         finally:
             example.close(has_failed=has_failed)
+
+
+def _faults_of(kind: Any, *, is_udp: bool) -> frozenset[str]:
+    """Return the names of the faults of a machine's class. Raise FuzzError for an unknown one."""
+    if kind.faults is not None:
+        names = frozenset(faults_of(kind, drawing.METHODS))
+    else:
+        names = frozenset(_UDP_FAULTS if is_udp else _TCP_FAULTS)
+    return names.union(drawing.INTERRUPTIONS) if kind.finds_races else names
+
+
+def _check_iteration(method: str, iteration: int) -> None:
+    if not isinstance(iteration, int) or iteration < 1:
+        raise FuzzError(f"{method}: iteration={iteration!r} (pass a whole number from 1)")
 
 
 def _tear_down_after(failure: BaseException, example: Example, close_clients: Callable[[], Any]) -> None:
@@ -358,12 +418,19 @@ def _check_definition(kind: type[NetworkMachine]) -> None:
     check_call_runs(f"{name}.setup_network", kind.setup_network)
     check_call_runs(f"{name}.teardown", kind.teardown, is_awaited=True)
 
-    for each, _ in _FAULTS.values():
+    # A model without interruptions may use the names that belong to them for its own purposes.
+    reserved = list(drawing.NETWORK_FAULTS.values())
+    if not _faults_of(kind, is_udp=False).isdisjoint(drawing.INTERRUPTIONS):
+        reserved += drawing.INTERRUPTIONS.values()
+        check_call_runs(f"{name}.on_cancel", kind.on_cancel, is_awaited=True)
+        if not kind.stalls_s or not all(0 < each < math.inf for each in kind.stalls_s):
+            raise FuzzError(f"{name}: `stalls_s` needs finite numbers of seconds above 0")
+    for each in reserved:
         if each in steps_of(kind) or inspect.iscoroutinefunction(getattr(kind, each)):
             raise FuzzError(f"{name}.{each}: a built-in rule has this name (rename your method)")
 
     for method_name, step in steps_of(kind).items():
-        if not method_name.startswith(_FAULT_RULE) and not hasattr(step.function, "runs_on_host"):
+        if not method_name.startswith(drawing.BUILT_IN_RULE) and not hasattr(step.function, "runs_on_host"):
             raise FuzzError(
                 f"{name}.{method_name}: with Hypothesis' own decorator, it would open its sockets on the real"
                 " network, or never be awaited (import rule, initialize and invariant from"
@@ -377,21 +444,6 @@ def _check_definition(kind: type[NetworkMachine]) -> None:
     # Hypothesis refuses a machine without rules, but would count the built-in ones.
     if not any(hasattr(method, "runs_on_host") for _, method in inspect.getmembers(kind, inspect.isfunction)):
         raise FuzzError(f"{name}: it has no rule, so it would test nothing (decorate a method with @rule())")
-
-
-@functools.cache
-def _add_fault_rules(kind: type[NetworkMachine], faults: frozenset[str]) -> None:
-    """Give a machine's class a rule for each of `faults`.
-
-    A precondition would be the usual way to turn a rule off. But a rule that is always off makes Hypothesis
-    leave needless steps in the examples that it shrinks.
-    """
-    for fault, (name, arguments) in _FAULTS.items():
-        if fault == "pause":
-            arguments = {"seconds": st.sampled_from(kind.pauses_s)}
-        as_rule: _Decorator = stateful.rule(**arguments)
-        built_in = as_rule(getattr(kind, name)) if fault in faults else None
-        setattr(kind, _FAULT_RULE + fault, built_in)
 
 
 def _adjust_default_settings(test: Any) -> None:

@@ -293,4 +293,6 @@ async def _connect(boot: Boot, local_infos: list[AddressInfo] | None, info: Addr
     default = format_ip(boot.source(remote.ip)), 0
     local = sources[0] if sources else default
     boot.ports.check(endpoint_of(*local), reuse=True)
-    return await boot.aio._connect(remote, local)
+    conn = await boot.aio._connect(remote, local)
+    boot.on_connection(conn)
+    return conn

@@ -209,6 +209,11 @@ class Boot(Machine):
         self._check_up()
         return is_done
 
+    def on_connection(self, conn: TcpConnection) -> None:
+        on_created = self.host.network.loop.on_created
+        if on_created is not None:
+            on_created(conn)
+
     def _check_up(self) -> None:
         if not self.alive:
             raise os_error(errno.ENETDOWN, f"host {self.host.name} has crashed")

@@ -124,6 +124,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
         or packet.
         """
         self.before_callback: Callable[[object], None] | None = None
+        self.after_iteration: Callable[[], None] | None = None
+        """A hook that is called at the end of each iteration that had callbacks to run. It is also called
+        when a jump of time has made callbacks ready: a real loop reads a packet in an iteration of its own,
+        and resumes the waiting task in the next.
+        """
+        self.on_created: Callable[[Any], None] | None = None
+        """A hook that gets each new task, and each TCP connection that a host opens or that a socket accepts.
+        It is called within the code that has asked for the task or connection.
+        """
         self.until: Callable[[], bool] | None = None
         """A condition that is checked in each iteration. The loop stops when it is true."""
         self.owner_thread: Callable[[], bool] = lambda: False
@@ -194,6 +203,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.stop()
         if not self._ready and not threads_ran and not self._stopping:
             self._jump()
+            if self._ready and self.after_iteration is not None:
+                self.after_iteration()
         self._detect_livelock()
         batch = self._interleave()
         for handle in batch:
@@ -205,6 +216,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 handle._run()
         self._current_handle = None
         THIS_THREAD.boot = None
+        if batch and self.after_iteration is not None:
+            self.after_iteration()
 
     def _poll(self) -> None:
         """Do nothing. The subclass `SocketLoop` overrides this to schedule, in each iteration, the callbacks
@@ -347,6 +360,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if outlasts_run:
             self._lasting.add(task)
         task.add_done_callback(self._forget)
+        if self.on_created is not None:
+            self.on_created(task)
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self.uncaught.on_task_done(task, self._tasks.pop(task, None), task in self._lasting)
