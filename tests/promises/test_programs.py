@@ -332,6 +332,69 @@ def test_an_account_for_each_vpc_is_no_leak(tmp_path):
     assert report.findings == []
 
 
+@pytest.mark.slow
+def test_a_model_gets_no_new_fault_and_no_check_for_leaks_unless_it_asks():
+    from hypothesis import settings
+    from hypothesis.stateful import run_state_machine_as_test
+
+    from juneau.testing.fuzz import NetworkMachine, rule
+
+    async def greet(reader, writer):
+        writer.write(b"hello")
+
+    class Model(NetworkMachine):
+        server, tcp = greet, 7000
+        faults = "split", "loss", "delay", "pause", "reset", "outage"
+        failures = 0
+
+        @rule()
+        async def visit(self):
+            try:
+                assert await asyncio.wait_for(ask(self.address), 5) in b"hello"
+            except OSError:
+                self.failures += 1
+            assert self.failures <= self.breaks
+
+        @rule()
+        async def cancel_rule(self):
+            self.never_ended = asyncio.create_task(asyncio.Event().wait())
+            await asyncio.wait_for(asyncio.sleep(0.01), 0.02)
+
+    run_state_machine_as_test(
+        Model, settings=settings(max_examples=20, stateful_step_count=10, deadline=None)
+    )
+
+    state = Model()  # an example that Hypothesis has printed
+    state.reset_connections(after_packets=0)
+    state.begin_outage(direction="request")
+    state.visit()
+    state.teardown()
+    assert (state.failures, state.breaks) == (1, 2)
+
+
+@pytest.mark.slow
+def test_a_model_of_a_session_that_expires_keeps_its_preconditions():
+    from hypothesis import HealthCheck, settings
+    from hypothesis.stateful import precondition, run_state_machine_as_test
+
+    from juneau.testing.fuzz import NetworkMachine, rule
+
+    async def greet(reader, writer):
+        writer.write(b"hello")
+
+    class Model(NetworkMachine):
+        server, tcp = greet, 7000
+
+        @precondition(lambda self: self.now < 30)  # afterwards, none of the model's rules can run
+        @rule()
+        async def visit(self):
+            assert self.now < 30
+            assert await ask(self.address) == b"hello"
+
+    few = settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    run_state_machine_as_test(Model, settings=few)
+
+
 # Web applications
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import struct
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -466,6 +467,16 @@ def test_a_server_must_release_a_connection_that_its_client_has_closed(idle_s, i
             machine.teardown()
     else:
         machine.teardown()
+
+
+def test_a_connection_whose_reset_an_outage_has_lost_is_no_leak_of_the_server():
+    def abort():
+        machine.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        machine.sock.close()
+
+    with example_of(shouting(checks_leaks=True)) as machine:
+        machine.begin_outage("request")
+        machine.do(abort)
 
 
 def test_hypothesis_finds_a_connection_that_a_cancelled_handshake_leaks():

@@ -3,6 +3,9 @@
 Many bugs of connection handling need a timeout or a cancellation at one particular `await`, for example just
 after a reply has arrived and before the waiting task has resumed. No fault of the network produces that. Both
 faults act between two iterations, and so keep the order of callbacks that asyncio guarantees.
+
+`juneau fuzz --calls` counts a call's own suspensions instead. But a rule may wait only once, in
+`asyncio.gather`, while its tasks pass many `await`s, and iterations also reach the server's timeouts.
 """
 
 from __future__ import annotations

@@ -115,7 +115,9 @@ class LeakCheck:
         for held in probes.connections_of(bed, bed.host.boot, bed.host.aio, *bed.stacks_of_vpcs().values()):
             origin = self._origins_by_end.get((vpc_of_stack.get(held._layer, ""), held.remote))
             is_of_client = any(held.remote.ip in host.ips for host in self._clients)
-            if origin is not None and is_of_client:
+            # If an outage has lost the client's RST, the server cannot know that the client is gone.
+            knows_of_end = held.peer_closed or held.close_reason is not None
+            if origin is not None and is_of_client and knows_of_end:
                 what = f"the connection from {held.remote}, in state {held.state.name}"
                 leaks.append(what + _where("The client has opened it", origin))
         return leaks
