@@ -38,8 +38,8 @@ class Machine(NetworkMachine):
         options: Any = {"username": "u", "known_hosts": None, "config": None, "client_keys": None}
         self.connection = await asyncssh.connect(self.address, self.port, **options)
 
-    async def run_cat(self, size: int, waits: bool) -> None:
-        async with self.connection.create_process("cat", encoding=None) as process:
+    async def run_cat(self, size: int, waits: bool, limit_s: float | None) -> None:
+        async with asyncio.timeout(limit_s), self.connection.create_process("cat", encoding=None) as process:
             process.stdin.write(b"x" * size)
             if waits:
                 process.stdin.write_eof()
@@ -47,8 +47,7 @@ class Machine(NetworkMachine):
 
     @rule(calls=st.lists(CALLS, min_size=1, max_size=3))
     async def run_together(self, calls: list[tuple[int, bool, float | None]]) -> None:
-        limited = [asyncio.wait_for(self.run_cat(size, waits), limit_s) for size, waits, limit_s in calls]
-        for result in await asyncio.gather(*limited, return_exceptions=True):
+        for result in await asyncio.gather(*(self.run_cat(*call) for call in calls), return_exceptions=True):
             if result is not None and not isinstance(result, TimeoutError):
                 raise result
 
