@@ -51,7 +51,8 @@ def written(resource):
 
 
 def test_the_latest_release_has_stored_data():
-    assert (RELEASES / "0.10.0/stored").is_dir()
+    *_, latest = releases.read(RELEASES)
+    assert (RELEASES / latest / "stored").is_dir(), "see step 3 under Promises in docs/design/maintaining.md"
 
 
 def test_there_is_every_kind_with_its_status(stored, items):
