@@ -175,6 +175,7 @@ def _check_private_name(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterat
     """
     name = answer.name.lower().rstrip(".")
     for endpoint in _endpoints_named(cluster, pod, name, answer.origin.kind):
+        # An endpoint's name resolves once it has an address and its Service, even without backends.
         if not (endpoint.status.address and endpoint.status.is_true("ServiceAccepted")):
             yield from condition_findings.check_ready(cluster, endpoint)
 

@@ -224,12 +224,12 @@ class ClassGrants:
         """
         for removed_group in self._groups.keys() - groups.keys():
             group_grants = self._groups.pop(removed_group)
-            del group_grants.classes.peers.watchers[self._vpc]
+            del group_grants.classes.peers.watchers[self._vpc]  # stop hearing of its Pods' changes
             for part in self._parts_of_group(group_grants):
                 changes.add(part)
                 yield
             for rule_set in list(group_grants.entry_counts):
-                self._set_entry_count(group_grants, rule_set, 0)
+                self._set_entry_count(group_grants, rule_set, 0)  # frees its part of the quotas
 
         for new_group in groups.keys() - self._groups.keys():
             classes = PeerClasses(groups[new_group], self._labels_of)
@@ -237,17 +237,18 @@ class ClassGrants:
             self._groups[new_group] = _GroupGrants(new_group, classes, is_own=new_group == self._own_group)
 
     def classify(self, *, retry_over_quota: bool, drop_unused: bool) -> Steps[bool]:
-        """Bring the classes up to date, and return whether a Pod has changed its class since the last
-        `grant`.
+        """Sort the peer Pods into classes, by the selectors that match them. Return whether a Pod has changed
+        its class since the last `grant`.
 
-        With `retry_over_quota`, groups that were over quota are classified again. With `drop_unused`, unused
-        selectors are dropped first. They are also dropped without it if they are too many, or if a group
-        exceeds its quota.
+        With `retry_over_quota`, groups that were over quota are classified again. With `drop_unused`, the
+        selectors that no rule set uses are dropped first.
         """
+        # Unused selectors usually stay, because dropping one makes us classify every Pod again.
         unused_count = len(self._selectors.by_id) - len(self.users_by_selector)
         has_too_many_unused = unused_count > VPC_SELECTORS or not self.users_by_selector
         if unused_count and (drop_unused or has_too_many_unused):
             yield from self._drop_unused_selectors()
+
         if retry_over_quota:
             for group_grants in self._groups.values():
                 if group_grants.classes.is_over_quota:

@@ -92,9 +92,12 @@ def make_port_set(packed_ranges: Iterable[int]) -> Steps[PortSet]:
     """
     merged: list[int] = []
     entries = 0
+
+    # The current range. It grows until a range comes that does not touch it.
     protocol = 0
     first = 0
     last = 0
+
     sorted_ranges = sorted(filter(None, packed_ranges))
     for count, packed in enumerate([*sorted_ranges, 0], 1):  # the extra 0 ends the last range
         next_protocol, next_first, next_last = _unpack_port_range(packed)
