@@ -132,8 +132,8 @@ def job(worker_and_server, tmp_path):
 def needs(require):
     def check(program):
         problem = "" if shutil.which(program) else f"{program} is not installed"
-        if problem and program in ("npm", "node"):
-            pytest.skip(problem)  # `make setup-test` does not install Node.js
+        if problem and program in ("go", "npm", "node"):
+            pytest.skip(problem)  # `make setup-test` installs neither Go nor Node.js
         require(problem)
 
     return check

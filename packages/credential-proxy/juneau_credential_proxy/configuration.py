@@ -124,7 +124,7 @@ def load(
     Secret's files, among which the further files of rules are found.
     """
     if read(FILE_NAME) is None:
-        return Configuration(file_problem=f"{FILE_NAME} is missing or unreadable (it may be empty)")
+        return Configuration(file_problem=f"{FILE_NAME} is missing or unreadable (an empty file is enough)")
 
     loaded = Configuration()
     files: dict[str, RulesFile] = {}

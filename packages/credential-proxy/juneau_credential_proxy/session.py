@@ -48,8 +48,8 @@ class Session:
             if not self._deadline.expired():
                 raise
         except ConnectionFailed:
-            # Node.js, git and wget finish the handshake before they check the certificate, and then close
-            # without an alert. A client's spare connection looks the same.
+            # With GnuTLS, git and wget finish the handshake before they check the certificate, and then
+            # close without an alert. A client's spare connection looks the same.
             if not self._has_had_request:
                 cause = "the Pod has closed the connection without a request (it may not trust the CA)"
                 self._origin.log_without_call("closed_without_request", cause)
