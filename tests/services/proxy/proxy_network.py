@@ -93,6 +93,14 @@ class NameServer(asyncio.DatagramProtocol):
             self._transport.sendto(reply.to_wire(want_shuffle=False), addr)
 
 
+def add_cluster_addresses(net: ServiceNetwork) -> None:
+    """The proxy refuses all requests until it knows the addresses of the cluster's Pods and Services."""
+    net.vpc("default", "10.244.0.0/16")
+    net.remove(own := net.view.subnets["default-subnet-1"])
+    api = Service("default", "kubernetes", cluster_ip=IPv4Address("10.96.0.1"))
+    net.put(replace(own, name="default"), api)
+
+
 class ProxyNetwork(ServiceNetwork):
     """Pods `blue` and `green` have the same address. `handle` serves the web server's connections."""
 
@@ -103,10 +111,7 @@ class ProxyNetwork(ServiceNetwork):
         self.requests: list[Seen] = []
         self.host("names", "192.0.2.53", boot=self.name_server.boot)
         self.host("web", WEB, "172.20.0.1", boot=self._listen)
-        self.vpc("default", "10.244.0.0/16")
-        self.remove(own := self.view.subnets["default-subnet-1"])
-        api = Service("default", "kubernetes", cluster_ip=IPv4Address("10.96.0.1"))
-        self.put(replace(own, name="default"), api)
+        add_cluster_addresses(self)
         self.blue, self.green = self.pod("blue"), self.pod("green")
         for vpc in ("blue", "green"):
             self.configure(vpc, **settings)
