@@ -40,6 +40,7 @@ helm upgrade --install juneau juneau-{version}.tgz --namespace juneau-system --v
 docs/operate/install.md explains the values. The image is `{repository}@{digest}`.
 `juneau-tenant-{version}.tgz` is the chart of docs/operate/tenants.md.
 `juneau_credential_proxy-{version}-py3-none-any.whl` is the package of docs/operate/credential-proxy.md.
+Give pip that file together with a wheel of `juneau_net`, so that pip does not look for juneau on PyPI.
 
 ## Changes
 {changes}"""

@@ -235,7 +235,8 @@ def _import_credential_proxy() -> None:
     except ModuleNotFoundError as error:
         if not (error.name or "").startswith(("juneau_credential_proxy", "h11")):
             raise
-        remedy = "in a clone of juneau: pip install ./packages/credential-proxy"
+        # Without the first path, pip might look for the dependency juneau-net on PyPI, where it is not ours.
+        remedy = "in a clone of juneau: pip install . ./packages/credential-proxy"
         fail(f"--key needs the package juneau-credential-proxy, in juneau's version ({remedy})", FAILED)
 
 

@@ -59,7 +59,7 @@ def test_the_missing_package_is_named():
     )
     command = [sys.executable, "-c", code, "run", "--key=TOKEN@a.test", "true"]
     done = subprocess.run(command, env={"TOKEN": KEY}, capture_output=True, text=True)
-    assert (done.returncode, "pip install ./packages/credential-proxy" in done.stderr) == (1, True), (
+    assert (done.returncode, "pip install . ./packages/credential-proxy" in done.stderr) == (1, True), (
         done.stderr
     )
 
