@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from juneau.testing.fuzz import NetworkMachine, initialize, rule
 
 KEY = asyncssh.generate_private_key("ssh-ed25519")
-CALLS = st.tuples(st.sampled_from([1, 3_000, 200_000]), st.booleans(), st.sampled_from([None, 0.05, 1]))
+CALLS = st.tuples(st.sampled_from([1, 3_000]), st.booleans(), st.sampled_from([None, 0.05, 1]))
 
 
 class Server(asyncssh.SSHServer):

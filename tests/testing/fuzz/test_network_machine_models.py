@@ -238,7 +238,8 @@ def guides_concurrent_calls():
 
 
 @few_or_200_examples
-def test_httpx_passes_with_all_faults(examples):
+@pytest.mark.parametrize("calls", ["one by one", "together"])
+def test_httpx_passes_with_all_faults(calls, examples):
     httpx = pytest.importorskip("httpx")
 
     class Machine(AllFaults):
@@ -247,7 +248,9 @@ def test_httpx_passes_with_all_faults(examples):
         @initialize()
         async def open(self):
             # A shorter idle timeout than uvicorn's avoids the race that the reference describes.
-            limits = httpx.Limits(max_connections=2, keepalive_expiry=2)
+            # The pool has no limit, because httpcore 1.0.9 loses a place in it if a request is cancelled at
+            # certain awaits. That also happens on kernel sockets.
+            limits = httpx.Limits(max_connections=None, keepalive_expiry=2)
             url = f"http://{self.address}"
             self.client = httpx.AsyncClient(base_url=url, limits=limits, trust_env=False, verify=False)
             self.sizes = itertools.cycle([0, 1, 2, 3_000, 5])
@@ -262,7 +265,13 @@ def test_httpx_passes_with_all_faults(examples):
             else:
                 assert response.text.endswith(f"PUT of {size} bytes\n")
 
-        call_together = guides_concurrent_calls()
+        if calls == "together":
+            # If httpcore 1.0.9 is cancelled while it closes one of several expired connections, it leaves the
+            # others open. That also happens on kernel sockets.
+            checks_leaks = False
+            call = guides_concurrent_calls()
+        else:
+            call = rule()(call_and_check)
 
         async def teardown(self):
             await self.client.aclose()

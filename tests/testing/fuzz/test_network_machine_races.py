@@ -361,6 +361,16 @@ def test_a_reset_excuses_one_failure_for_each_connection_that_it_has_ended(serve
         assert not machine.do(is_excused)
 
 
+def test_a_failure_in_an_outage_leaves_the_excuse_for_a_connection_that_was_reset():
+    def is_excused():
+        return machine.excuse_failure(TimeoutError())
+
+    with example_of(Shout) as machine:
+        machine.reset_connections(0)
+        machine.begin_outage("reply")
+        assert [machine.do(is_excused) for _ in range(3)] == [True, True, False]
+
+
 def test_concurrent_calls_on_one_broken_connection_are_all_excused():
     def excuse_three():
         return [machine.excuse_failure(EOFError()) for _ in range(3)]

@@ -72,7 +72,7 @@ class FaultDrawer:
         for name, arguments in _draw(self._strategy):
             if name in self._turned_off or (name == "cancel" and not is_async):
                 continue
-            shown = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
+            shown = ", ".join(f"{key}={value!r}" for key, value in sorted(arguments.items()))
             hypothesis.note(f"state.{METHODS[name]}({shown})")
             getattr(self._machine, METHODS[name])(**arguments)
 

@@ -47,9 +47,9 @@ class Faults:
         self.interruptions = Interruptions(self._net, self._on_interruption)
 
         self._broken_connections = 0
-        """The number of connections that faults have ended, less the failed calls that these have excused."""
+        """The number of connections that faults have ended, and that have not yet excused a failure."""
         self._failures_in_rule = 0
-        """The number of the running rule's failed calls that an outage or a stall has excused."""
+        """The running rule's excused failures that have not counted against `_broken_connections`."""
         self._is_rule_broken = False
         """Whether the running rule has had an outage, or has met a connection that a fault has ended."""
         self._at_risk: set[TcpConnection] = set()
@@ -114,16 +114,15 @@ class Faults:
 
     def excuse_failure(self, error: BaseException) -> bool:
         """Return whether a fault explains that a call has failed with `error`, and count that failure."""
-        if not self._is_rule_broken and not self.interruptions.stall_explains(error):
-            if not self._broken_connections:
-                return False
-            # Several calls may share the broken connection, so the rule's further failures are excused too.
-            self._is_rule_broken = True
-
-        if self._broken_connections:
-            self._broken_connections -= 1
-        else:
+        if self._is_rule_broken or self.interruptions.stall_explains(error):
             self._failures_in_rule += 1
+            return True
+        if not self._broken_connections:
+            return False
+
+        # Several calls may share the broken connection, so the rule's further failures are excused too.
+        self._broken_connections -= 1
+        self._is_rule_broken = True
         return True
 
     def after_step(self) -> None:

@@ -214,7 +214,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         """Return whether a fault explains that a call has failed with `error`. Call it once for each failure.
 
         An outage excuses the failures in its rule, and a stall the timeouts in its rule. Each connection that
-        a fault has ended excuses one failure, then or later, and the further failures in the same rule.
+        a fault has ended excuses the failures in one rule, which may be a later one.
         """
         return self._example.faults.excuse_failure(error)
 
