@@ -15,7 +15,6 @@ from typing import Final, TypeAlias
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from juneau_credential_proxy.http_connection import BUFFER_BYTES
 from juneau_credential_proxy.refusal import Reason, Refusal
 
 _Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -95,11 +94,9 @@ async def _connect_to_any(upstream: Upstream, addresses: list[str]) -> _Streams:
 
 
 async def _connect_to(upstream: Upstream, address: str) -> _Streams:
-    reader, writer = await asyncio.open_connection(
+    return await asyncio.open_connection(
         address, upstream.port, ssl=_context(upstream.cas), server_hostname=upstream.host
     )
-    writer.transport.set_read_buffer_limits(BUFFER_BYTES)  # type: ignore[attr-defined]  # only with TLS
-    return reader, writer
 
 
 def describe(error: OSError) -> str:
