@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
-from juneau_credential_proxy.masking import Mask, with_stars
+from juneau_credential_proxy.masking import Mask, with_escaped_forms, with_stars
 from juneau_credential_proxy.rules_file import KEY, InvalidEntry, RuleEntry
 
 _SHORTEST_KEY: Final = 8
@@ -22,7 +22,7 @@ class Credential:
     header: bytes
     value: bytes = field(repr=False)
     masks: tuple[Mask, ...]
-    """The forms in which the upstream server gets the key. They are masked in its answers."""
+    """The forms in which the upstream server gets the key or may echo it. They are masked in its answers."""
 
 
 def strip_key(key_content: bytes) -> bytes:
@@ -47,7 +47,7 @@ def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
 
     if rule.basic_auth is not None:
         encoded = base64.b64encode(rule.basic_auth.encode().replace(KEY.encode(), key))
-        masks = with_stars(encoded.rstrip(b"=")), with_stars(key)
+        masks = with_escaped_forms(with_stars(encoded.rstrip(b"=")), with_stars(key))
         return Credential(rule.key_file, header, b"Basic " + encoded, masks)
 
     if rule.value is not None:
@@ -56,4 +56,5 @@ def make_credential(rule: RuleEntry, key_content: bytes) -> Credential:
         template = f"Bearer {KEY}"
     else:
         template = KEY
-    return Credential(rule.key_file, header, template.encode().replace(KEY.encode(), key), (with_stars(key),))
+    value = template.encode().replace(KEY.encode(), key)
+    return Credential(rule.key_file, header, value, with_escaped_forms(with_stars(key)))

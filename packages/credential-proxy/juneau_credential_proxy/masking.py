@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import re
 import string
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
+from urllib.parse import quote
 
 _TOKEN_CHARACTERS: Final = (string.ascii_letters + string.digits + "+/=_-.~").encode()
 _COMPARED_CHARACTERS: Final = 2
@@ -24,6 +27,33 @@ class Mask:
 
 def with_stars(secret: bytes) -> Mask:
     return Mask(secret, b"*" * len(secret))
+
+
+def with_escaped_forms(*masks: Mask) -> tuple[Mask, ...]:
+    """Return the masks, and further masks for their secrets as a server writes them in JSON or in a URL.
+
+    A secret of letters, digits and `-._~` has no further forms. The longest secret comes first, for `mask`.
+    """
+    by_secret = {each.secret: each for each in masks}
+    for each in masks:
+        for form in map(str.encode, _escaped_forms(each.secret.decode())):
+            by_secret.setdefault(form, Mask(form, each.shown.ljust(len(form), b"*")))
+    return tuple(sorted(by_secret.values(), key=lambda each: len(each.secret), reverse=True))
+
+
+def _escaped_forms(secret: str) -> Iterator[str]:
+    """Encoders differ in the characters that they escape, and in the case of hex digits."""
+    in_json = json.dumps(secret)[1:-1]
+    yield in_json
+    yield in_json.replace("/", "\\/")  # PHP
+    yield re.sub("[<>&]", lambda found: f"\\u{ord(found[0]):04x}", in_json)  # Go and Rails
+    yield re.sub("[<>&=']", lambda found: f"\\u{ord(found[0]):04x}", in_json)  # Gson
+    yield re.sub("[<>&+'`\"]", lambda found: f"\\u{ord(found[0]):04X}", secret.replace("\\", "\\\\"))  # .NET
+
+    for unescaped in ("", "/", "!'()*"):  # most encoders, Python's `quote`, and JavaScript
+        in_url = quote(secret, safe=unescaped)
+        yield in_url
+        yield re.sub("%..", lambda found: found[0].lower(), in_url)
 
 
 def mask(data: bytes, masks: Sequence[Mask]) -> bytes:

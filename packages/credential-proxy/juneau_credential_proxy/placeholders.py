@@ -19,7 +19,7 @@ from juneau_credential_proxy.client_connection import ClientConnection
 from juneau_credential_proxy.forwarding import Route
 from juneau_credential_proxy.headers import Headers, normalized
 from juneau_credential_proxy.http_connection import ConnectionFailed
-from juneau_credential_proxy.masking import Mask
+from juneau_credential_proxy.masking import Mask, with_escaped_forms
 from juneau_credential_proxy.refusal import Reason, Refusal
 from juneau_credential_proxy.request_checks import CheckedRequest
 from juneau_credential_proxy.upstream import Connect, Upstream
@@ -49,7 +49,8 @@ class KeyedHost:
         self._allows_other_keys = allows_other_keys
         self._report = report
         self._upstream = Upstream(host, host, 443)
-        self._masks = _longest_first(*(Mask(key, placeholder) for placeholder, key in keys.items()))
+        self._sent_forms = [Mask(key, placeholder) for placeholder, key in keys.items()]
+        self._masks = with_escaped_forms(*self._sent_forms)
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, connect: Connect
@@ -122,14 +123,11 @@ class KeyedHost:
         real = base64.b64encode(b":".join(self._keys.get(part, part) for part in parts))
         shown = base64.b64encode(b":".join(parts))
         mask = Mask(real.rstrip(b"="), shown.rstrip(b"="))
-        if mask not in self._masks:
+        if mask not in self._sent_forms:
             # The server may echo this form in any later answer, so it is never forgotten.
-            if len(self._masks) >= len(self._keys) + _MOST_BASIC_FORMS:
+            if len(self._sent_forms) >= len(self._keys) + _MOST_BASIC_FORMS:
                 cause = f"the key was already sent with {_MOST_BASIC_FORMS} other user names"
                 raise Refusal(Reason.NO_RULE, f"denied a call to {self._host}: {cause}")
-            self._masks = _longest_first(mask, *self._masks)
+            self._sent_forms.append(mask)
+            self._masks = with_escaped_forms(*self._sent_forms)
         return real
-
-
-def _longest_first(*masks: Mask) -> tuple[Mask, ...]:
-    return tuple(sorted(masks, key=lambda each: len(each.secret), reverse=True))

@@ -58,6 +58,14 @@ def test_both_forms_of_a_basic_credential_are_masked(world):
     assert set(world.call().body) == set(b"* =")
 
 
+@pytest.mark.parametrize("basic_auth", [None, "git:{key}"])
+def test_a_key_that_the_server_has_escaped_is_masked(world, basic_auth):
+    world.net.secrets["shop-key"] = b"invented/key+0="
+    world.set_rules(rule(basic_auth=basic_auth))
+    world.server.answer = CHUNKED + chunk(rb"invented\/key+0= invented%2Fkey%2B0%3D") + chunk(b"")
+    assert world.call().body == b"*" * 16 + b" " + b"*" * 21
+
+
 def test_cookies_and_headers_of_one_hop_are_dropped(world):
     world.server.answer = (
         b'HTTP/1.1 200 OK\r\nSet-Cookie: session=1\r\nAlt-Svc: h3=":443"\r\nConnection: X-Hop\r\nX-Hop: 1\r\n'

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from juneau_credential_proxy.masking import StreamMasker, with_stars
+from juneau_credential_proxy.masking import StreamMasker, with_escaped_forms, with_stars
 from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
 
 KEY = b"sk-sk:0123456789"
@@ -35,6 +35,31 @@ def test_the_result_does_not_depend_on_the_cuts(text, cuts):
 @pytest.mark.parametrize("piece", [b"data: sk-\n\n", b'{"word":"sk"}', b"a word", b"sk-" + b"x" * 13])
 def test_a_piece_that_cannot_end_in_a_key_is_not_delayed(piece):
     assert StreamMasker(MASKS).feed(piece) == piece
+
+
+@pytest.mark.parametrize(
+    "echo",
+    [
+        rb'a/b+c"d&e!f=',
+        rb"a/b+c\"d&e!f=",  # Python and JavaScript
+        rb"a\/b+c\"d&e!f=",  # PHP
+        rb"a/b+c\"d\u0026e!f=",  # Go
+        rb"a/b+c\"d\u0026e!f\u003d",  # Gson
+        rb"a/b\u002Bc\u0022d\u0026e!f=",  # .NET
+        b"a%2Fb%2Bc%22d%26e%21f%3D",
+        b"a/b%2Bc%22d%26e%21f%3D",
+        b"a%2fb%2bc%22d%26e!f%3d",
+    ],
+)
+def test_a_key_that_is_escaped_for_json_or_a_url_is_masked_at_every_cut(echo):
+    masks = with_escaped_forms(with_stars(b'a/b+c"d&e!f='))
+    for position in range(len(echo)):
+        masker = StreamMasker(masks)
+        assert b"".join(map(masker.feed, cut(echo + b"\n", [position]))) == b"*" * len(echo) + b"\n"
+
+
+def test_a_key_that_needs_no_escaping_costs_one_mask():
+    assert len(with_escaped_forms(with_stars(b"sk-proj_0.1"))) == 1
 
 
 def test_the_delay_does_not_tell_a_right_guess_from_a_wrong_one():

@@ -66,6 +66,12 @@ def test_another_credential_passes_only_if_that_is_allowed(headers):
     assert route(new_host(allows_other_keys=True), *headers).headers[-1] == (name.encode(), value.encode())
 
 
+def test_an_escaped_echo_shows_the_placeholder_with_padding():
+    host = KeyedHost(HOST, {b"placeholder": b"real/key+0="}, allows_other_keys=False, report=print)
+    masks = route(host, ("Authorization", basic("ada:placeholder"))).masks
+    assert mask(b"/login?key=real%2Fkey%2B0%3D", masks) == b"/login?key=placeholder******"
+
+
 @pytest.mark.parametrize("value", ["", "Bearer"])
 def test_an_empty_credential_is_none(value):
     assert route(new_host(), ("Authorization", value)).headers == [(b"Authorization", value.encode())]
