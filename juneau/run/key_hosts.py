@@ -50,7 +50,11 @@ class KeyHosts:
         self._tls = {host: TlsServer(trust, Served(host, (TLS_PORT,), "")) for host in keys.hosts}
         self._hosts = {
             host: KeyedHost(
-                host, keys.of_host(host), allows_other_keys=host in keys.other_keys_at, report=self._tell
+                host,
+                keys.of_host(host),
+                allows_other_keys=host in keys.other_keys_at,
+                report=self._tell,
+                variables=keys.variables_by_placeholder(),
             )
             for host in keys.hosts
         }

@@ -68,6 +68,9 @@ class Keys:
         """Return the values of --env that give the command its placeholders."""
         return [f"{variable}={self._placeholders[key]}" for variable, key in self._keys.items()]
 
+    def variables_by_placeholder(self) -> dict[bytes, str]:
+        return {self._placeholders[key].encode(): variable for variable, key in self._keys.items()}
+
     def without_keys(self, text: str) -> str:
         """Return an argument or a variable's value with placeholders in place of the keys."""
         for key in sorted(self._placeholders, key=len, reverse=True):  # one key may contain another
@@ -132,4 +135,7 @@ def _placeholder(variable: str, key: str) -> str:
     prefix = found[0] if found and len(key) - found.end() >= _SHORTEST else ""
     room = len(key) - len(prefix)
     marker = _MARKER[: room - _SHORTEST]  # the digits that follow tell the variables apart
-    return prefix + (marker + hashlib.shake_128(variable.encode()).hexdigest(room))[:room]
+    placeholder = prefix + (marker + hashlib.shake_128(variable.encode()).hexdigest(room))[:room]
+    if ":" in key:  # clients split such a key into user and password, and curl prompts if it cannot
+        return f"{placeholder[:-5]}:{placeholder[-4:]}"
+    return placeholder

@@ -59,6 +59,24 @@ def test_each_host_gets_only_its_own_keys(user, machine):
     assert [each.headers["x-api-key"] for each in machine.api.calls] == [KEY, KEY, GIT_KEY]
 
 
+def test_the_placeholder_for_another_host_is_named(user):
+    script = f'curl -so /dev/null -H "Authorization: token $GH_TOKEN" {URL}'
+    done = user.run(OPTION, "--key=GH_TOKEN@github.com", "sh", "-c", script)
+    assert done.stderr.endswith("add --key GH_TOKEN@api.example.com)\n")
+
+
+def test_a_key_that_is_user_and_password_works_with_curl(user, machine):
+    done = user.run(OPTION, "sh", "-c", f'curl -sS -u "$API_KEY" {URL}', env={"API_KEY": f"ada:{KEY}"})
+    encoded = base64.b64encode(f"ada:{KEY}".encode()).decode()
+    assert [each.headers["Authorization"] for each in machine.api.calls] == [f"Basic {encoded}"]
+    assert (done.stderr, encoded in done.stdout) == ("", False)
+
+
+def test_a_method_override_reaches_the_server(user, machine):
+    user.ok(OPTION, "sh", "-c", f"{CURL} --fail -d q=a -H 'X-HTTP-Method-Override: GET' {URL}")
+    assert machine.api.calls[0].headers.get_all("X-HTTP-Method-Override") == ["GET"]
+
+
 def test_another_credential_needs_its_own_option(user, machine):
     curl = "curl", "-sS", "-H", "Authorization: Bearer mine", URL
     done = user.run(OPTION, "--allow=api.example.com", *curl)

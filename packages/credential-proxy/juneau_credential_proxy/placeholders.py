@@ -17,7 +17,7 @@ from typing import Final
 from juneau_credential_proxy import request_checks
 from juneau_credential_proxy.client_connection import ClientConnection
 from juneau_credential_proxy.forwarding import Route
-from juneau_credential_proxy.headers import Headers, normalized
+from juneau_credential_proxy.headers import METHOD_OVERRIDES, Headers, normalized
 from juneau_credential_proxy.http_connection import ConnectionFailed
 from juneau_credential_proxy.masking import Mask, with_escaped_forms
 from juneau_credential_proxy.refusal import Reason, Refusal
@@ -28,6 +28,8 @@ _CREDENTIAL_HEADER: Final = re.compile(
     rb"authorization|(.*-)?(api-?key|api-token|auth-key|auth-token|access-token|subscription-(key|token))"
     rb"|(private|job|deploy|circle|x-vault)-token"
 )
+_AS_PARAMETER: Final = re.compile(rb'((?:token|key|api_?key)=("?))(.+)\2', re.IGNORECASE)
+"""A credential as in `Authorization: Token token="KEY"`, which PagerDuty and applications of Rails take."""
 _MOST_BASIC_FORMS: Final = 32
 """Each user name of Basic authentication encodes the key differently, and each form slows masking down."""
 
@@ -42,12 +44,16 @@ class KeyedHost:
         *,
         allows_other_keys: bool,
         report: Callable[[str], None],
+        variables: Mapping[bytes, str] | None = None,
     ) -> None:
-        """`keys` maps each placeholder to its key. `report` gets lines for the user, which have no key."""
+        """`keys` maps each placeholder to its key. `report` gets lines for the user, which have no key.
+        `variables` names the variable of each placeholder of the run, also of those for other hosts.
+        """
         self._host = host
         self._keys = keys
         self._allows_other_keys = allows_other_keys
         self._report = report
+        self._variables = variables or {}
         self._upstream = Upstream(host, host, 443)
         self._sent_forms = [Mask(key, placeholder) for placeholder, key in keys.items()]
         self._masks = with_escaped_forms(*self._sent_forms)
@@ -60,7 +66,8 @@ class KeyedHost:
         with suppress(ConnectionFailed), closing(connection), closing(writer):
             while True:
                 try:
-                    request = request_checks.check(await connection.read_head(), self._host)
+                    head = await connection.read_head()
+                    request = request_checks.check(head, self._host, allows_every_method=True)
                     await connection.forward(request, self.route(request))
                 except Refusal as refusal:
                     self._report(str(refusal))
@@ -85,7 +92,10 @@ class KeyedHost:
                     place = f"the header {name.decode():.40}" if name else "the URL"
                     remedy = "the key replaces it only in a header such as Authorization or X-Api-Key"
                     self._report(f"{self._host} got the placeholder in {place} ({remedy})")
-        return Route(self._upstream, credentials, self._masks)
+
+        # Google's clients send a GET with a long URL as a POST with such a header.
+        overrides = [(name, value) for name, value in given if normalized(name) in METHOD_OVERRIDES]
+        return Route(self._upstream, credentials + overrides, self._masks)
 
     def _credential(self, name: bytes, value: bytes) -> bytes:
         """Return what the server gets as the value of a header that carries credentials."""
@@ -99,24 +109,43 @@ class KeyedHost:
             real = self._keys.get(token)
             if scheme and scheme[0].lower() == b"basic":
                 real = real or self._basic_credential(token)
+            else:
+                real = real or self._parameter_credential(token)
             if real is not None:
                 return b" ".join([*scheme, real])
 
         # With a key of its own, the command could send data to an account of its own.
         if not self._allows_other_keys:
-            raise Refusal(
-                Reason.NO_RULE,
-                f"denied a call to {self._host}: its header {name.decode():.40} has another credential than"
-                f" that of --key (add --allow-other-keys {self._host})",
-            )
+            cause = f"its header {name.decode():.40} has {self._describe_refused(token)}"
+            raise Refusal(Reason.NO_RULE, f"denied a call to {self._host}: {cause}")
         return value
 
+    def _describe_refused(self, token: bytes) -> str:
+        """Return what the client has sent, and the remedy."""
+        if token in self._variables and token not in self._keys:
+            variable = self._variables[token]
+            remedy = f"if this host may get that key, add --key {variable}@{self._host}"
+            return f"the placeholder of {variable}, which is for another host ({remedy})"
+        return f"another credential than that of --key (add --allow-other-keys {self._host})"
+
+    def _parameter_credential(self, token: bytes) -> bytes | None:
+        """Return `token=KEY` for `token=PLACEHOLDER`, or None if the credential has another form."""
+        found = _AS_PARAMETER.fullmatch(token)
+        if found is None:
+            return None
+        beginning, quote, value = found.groups()
+        if value not in self._keys:
+            return None
+        return beginning + self._keys[value] + quote
+
     def _basic_credential(self, token: bytes) -> bytes | None:
-        """Return the encoded `user:password` with the key in it, or None if neither part is a placeholder."""
+        """Return the encoded `user:password` with the key in it, or None if it has no placeholder."""
         try:
-            parts = base64.b64decode(token, validate=True).split(b":", 1)
+            decoded = base64.b64decode(token, validate=True)
         except ValueError:
             return None
+        # The key itself may be `user:password`, as for `curl -u "$KEY"`.
+        parts = [decoded] if decoded in self._keys else decoded.split(b":", 1)
         if self._keys.keys().isdisjoint(parts):
             return None
 

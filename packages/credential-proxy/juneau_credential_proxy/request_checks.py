@@ -86,8 +86,12 @@ def path_text(target: bytes) -> str:
     return target.partition(b"?")[0].decode("latin-1")
 
 
-def check(head: h11.Request, host: str) -> CheckedRequest:
-    """`host` is the name for which the client has asked in TLS. Raises Refusal."""
+def check(head: h11.Request, host: str, *, allows_every_method: bool = False) -> CheckedRequest:
+    """`host` is the name for which the client has asked in TLS. Raises Refusal.
+
+    A caller without rules for methods sets `allows_every_method`, and then puts the headers that override the
+    method into its route.
+    """
     if not head.http_version.startswith(b"1."):
         raise Refusal(Reason.BAD_REQUEST, "the proxy speaks only HTTP/1.1, not HTTP/2")
     is_http_1_0 = head.http_version == b"1.0"
@@ -103,7 +107,7 @@ def check(head: h11.Request, host: str) -> CheckedRequest:
     method = head.method.decode()
     if method in _NEVER_FORWARDED:
         raise Refusal(Reason.NO_RULE, f"no rule can allow the method {method:.16}")
-    _refuse_method_override(head)
+    _refuse_method_override(head, allows_every_method)
     # In HTTP/1.0, Upgrade must be ignored (RFC 9110 section 7.8).
     if method == "GET" and b"websocket" in headers.get_list(b"upgrade") and not is_http_1_0:
         method = WEBSOCKET
@@ -141,12 +145,14 @@ def _is_authority_of(authority: bytes, host: str) -> bool:
     return name.removesuffix(b".") == host.encode() and port in (b"", b"443")
 
 
-def _refuse_method_override(head: h11.Request) -> None:
+def _refuse_method_override(head: h11.Request, allows_every_method: bool) -> None:
     """With such a header, the server may use another method than was allowed. But without it, a POST that
     was meant as a GET would create something. So the request can be forwarded in neither form.
     """
     for name, value in head.headers.raw_items():
-        if normalized(name) in METHOD_OVERRIDES and value.upper() not in (b"", head.method):
+        if normalized(name) not in METHOD_OVERRIDES or value.upper() in (b"", head.method):
+            continue
+        if not allows_every_method or value.upper().decode("latin-1") in _NEVER_FORWARDED:
             cause = f"the header {name.decode()} overrides the method (send the request with that method)"
             raise Refusal(Reason.BAD_REQUEST, cause)
 

@@ -25,7 +25,7 @@ def new_host(*, allows_other_keys=False, report=print):
 
 def route(host, *headers, target="/"):
     head = h11.Request(method="GET", target=target, headers=[("Host", HOST), *headers])
-    return host.route(request_checks.check(head, HOST))
+    return host.route(request_checks.check(head, HOST, allows_every_method=True))
 
 
 @pytest.mark.parametrize(
@@ -36,6 +36,9 @@ def route(host, *headers, target="/"):
         ("Authorization", SHOWN, KEY),
         ("Authorization", basic(f"ada:{SHOWN}"), basic(f"ada:{KEY}")),
         ("Authorization", basic(f"{SHOWN}:"), basic(f"{KEY}:")),
+        ("Authorization", f"Token token={SHOWN}", f"Token token={KEY}"),
+        ("Authorization", f'Token token="{SHOWN}"', f'Token token="{KEY}"'),
+        ("Authorization", f"key={SHOWN}", f"key={KEY}"),
         ("X-Api-Key", SHOWN, KEY),
         ("x_goog_api_key", SHOWN, KEY),
         ("PRIVATE-TOKEN", SHOWN, KEY),
@@ -55,6 +58,9 @@ def test_the_key_replaces_a_whole_credential_and_its_echo_is_what_the_client_has
         [("Authorization", f"Bearer mine {SHOWN}")],
         [("Authorization", basic("ada:mine"))],
         [("Authorization", "Basic !")],
+        [("Authorization", "Token token=mine")],
+        [("Authorization", f"Token token=mine,key={SHOWN}")],
+        [("Authorization", f"Token realm={SHOWN}")],
         [("Authorization", f"Bearer {SHOWN}"), ("X-Api-Key", "mine")],
         [("Authorization", f"Bearer {SHOWN}"), ("Authorization", "Bearer mine")],
     ],
@@ -64,6 +70,18 @@ def test_another_credential_passes_only_if_that_is_allowed(headers):
         route(new_host(), *headers)
     name, value = headers[-1]
     assert route(new_host(allows_other_keys=True), *headers).headers[-1] == (name.encode(), value.encode())
+
+
+def test_a_key_may_be_both_user_and_password():
+    host = KeyedHost(HOST, {b"place:holder": b"ada:real-key"}, allows_other_keys=False, report=print)
+    found = route(host, ("Authorization", basic("place:holder")))
+    assert found.headers == [(b"Authorization", basic("ada:real-key").encode())]
+    assert mask(basic("ada:real-key").encode(), found.masks) == basic("place:holder").encode()
+
+
+def test_no_override_can_ask_for_a_trace():
+    with pytest.raises(Refusal, match="overrides the method"):
+        route(new_host(), ("X-HTTP-Method-Override", "trace"))
 
 
 def test_an_escaped_echo_shows_the_placeholder_with_padding():
