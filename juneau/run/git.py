@@ -56,6 +56,11 @@ def repository_of(top: Path) -> list[Path]:
     return [_common(own)]
 
 
+def config_of(top: Path) -> Path:
+    """Return the file that has the role of `.git/config` for the working tree at `top`."""
+    return _common(_directory_of(top)) / "config"
+
+
 def counterparts(top: Path, inner: Path) -> Iterator[Path]:
     """Yield the paths that have the role of `.git/INNER`, where `inner` is a path such as `hooks` or
     `config`, for the working tree at `top`, its worktrees and its submodules.

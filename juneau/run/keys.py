@@ -5,6 +5,7 @@ No message of this module may quote a key, also not one that the user has writte
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import os
 import re
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.model.domain_patterns import parse_name
+from juneau.run import git
 from juneau.run.paths import Paths, read_untrusted
 
 _SHORTEST: Final = 8
@@ -78,21 +80,41 @@ class Keys:
         return text
 
     def warnings(self, paths: Paths, profiles: Sequence[Path]) -> Iterator[str]:
-        """Yield a warning for each file such as `.env`, and each profile, that shows the command a key."""
+        """Yield a warning for each file that shows the command a key, among those that often have one."""
         candidates = [*profiles]
+        git_configs = []
         with suppress(OSError):
-            candidates += sorted({*Path().glob(".env*"), *Path().glob("*.env")})
+            candidates += sorted({*Path().glob(".*"), *Path().glob("*.env")})
+            git_configs = [Path(os.path.relpath(git.config_of(top))) for top in git.tops(Path.cwd())]
 
-        for path in candidates:
+        for path in [*candidates, *git_configs]:
             real = Path(os.path.realpath(path))
             with suppress(OSError):
                 if not (paths.shows(real) and real.is_file() and str(path).isprintable()):
                     continue
-                content = read_untrusted(real, _LARGEST_FILE).replace(b"\0", b"")  # it may be UTF-16
+                content = _searchable(read_untrusted(real, _LARGEST_FILE))
                 names = " and ".join(name for name, key in self._keys.items() if key.encode() in content)
-                if names:
+                if not names:
+                    continue
+
+                if path in git_configs:  # Git needs this file, so hiding it is no remedy
+                    remedy = "remove the key from that file"
+                else:
                     remedy = f"add --hide {shlex.quote(str(real if path.is_symlink() else path))}"
-                    yield self.without_keys(f"the command can read the key of {names} in {path} ({remedy})")
+                yield self.without_keys(f"the command can read the key of {names} in {path} ({remedy})")
+
+
+def _searchable(content: bytes) -> bytes:
+    """Return a file's text, followed by the Basic credentials in it, decoded.
+
+    The checkout step of a CI job may leave its token in that form in `.git/config`.
+    """
+    text = content.replace(b"\0", b"")  # it may be UTF-16
+    parts = [text]
+    for encoded in re.findall(rb"(?i)basic ([a-z0-9+/]+=*)", text):
+        with suppress(ValueError):
+            parts.append(base64.b64decode(encoded))
+    return b"\n".join(parts)
 
 
 def is_in(text: str, variable: str) -> bool:

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 OPTION = "--key=API_KEY@api.example.com"
 URL = "https://api.example.com"
 CURL = 'curl -sS -H "Authorization: Bearer $API_KEY"'
+GIT_BASIC = base64.b64encode(f"x-access-token:{GIT_KEY}".encode()).decode()
 
 
 @pytest.fixture(scope="module")
@@ -163,6 +164,28 @@ def test_a_visible_env_file_gets_a_warning(user, cwd):
     (cwd / ".env.example").write_text("API_KEY=")
     warning = "juneau: the command can read the key of API_KEY in .env (add --hide .env)\n"
     assert user.run(OPTION, "true").stderr == warning
+
+
+def test_another_dot_file_gets_the_warning_too(user, cwd):
+    (cwd / ".npmrc").write_text(f"//api.example.com/:_authToken={KEY}\n")
+    assert user.run(OPTION, "true").stderr.endswith(" in .npmrc (add --hide .npmrc)\n")
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        f'[remote "origin"]\n\turl = https://ada:{GIT_KEY}@github.com/ada/app.git\n',
+        f"[http]\n\textraheader = AUTHORIZATION: basic {GIT_BASIC}\n",
+    ],
+    ids=["in the URL", "in a header"],
+)
+def test_a_key_in_the_settings_of_git_gets_a_warning(user, cwd, setting):
+    (cwd / ".git").mkdir()
+    (cwd / ".git/config").write_text(setting)
+    warning = (
+        "juneau: the command can read the key of GH_TOKEN in .git/config (remove the key from that file)\n"
+    )
+    assert user.run("--key=GH_TOKEN@github.com", "true").stderr == warning
 
 
 def test_the_server_is_verified(user, machine):
