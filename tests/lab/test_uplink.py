@@ -1,9 +1,10 @@
-"""A lab has no egress without `--uplink`. The machine is a namespace without a default route."""
+"""A lab's Pods have no egress without `--uplink`. The machine is a namespace without a default route."""
 
 import asyncio
 import os
 import signal
 import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,8 @@ from juneau.lab.state import LabError, find_pod
 from juneau.node.linux.netns import run_inside
 from tests.lab.gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
 from tests.lab.isolated_host import isolated_host
-from tests.lab.labcli import read_if_there
+from tests.lab.labcli import pod, read_if_there
+from tests.manifests.manifest_text import ours
 from tests.stand_ins.refusing_nft import refuse
 from tests.timing.waiting import until, wait_until
 
@@ -59,6 +61,58 @@ def test_pods_reach_what_the_machine_reaches_and_the_machine_stays_as_it_is(tmp_
         assert lab.without_its_guard(lab.shell(look)) == before
         helper = slirp_of(pid)
     assert not helper.exists()
+
+
+WITH_OUTSIDE_SERVERS = f"""{{virtualServices: {{
+  dns: {{upstreams: ["{PUBLIC}"]}},
+  ntp: {{enabled: true, upstreams: ["{PUBLIC}"]}},
+  proxy: {{enabled: true, allow: ["{PUBLIC}"]}},
+  syslog: {{enabled: true, sink: "udp://{PUBLIC}"}}}}}}"""
+USE_BUILT_IN_SERVICES = rf"""
+import socket
+udp = socket.socket(type=socket.SOCK_DGRAM)
+udp.sendto(b"id\1\0\0\1\0\0\0\0\0\0\7outside\7example\0\0\1\0\1", ("10.80.0.2", 53))
+udp.sendto(b"\x23" + bytes(47), ("10.80.0.3", 123))
+udp.sendto(b"<14>from the Pod", ("10.80.0.3", 514))
+with socket.create_connection(("10.80.0.3", 3128)) as proxy:
+    proxy.sendall(b"CONNECT {PUBLIC}:80 HTTP/1.1\r\nHost: {PUBLIC}:80\r\n\r\n")
+    print(proxy.recv(12).decode())
+"""
+
+
+@pytest.mark.root
+@pytest.mark.slow
+def test_built_in_services_reach_the_outside_without_an_uplink(tmp_path):
+    manifests = ours("Vpc", "blue", WITH_OUTSIDE_SERVERS) + "---\n"
+    manifests += ours("Subnet", "blue", "{vpc: blue, cidr: 10.80.0.0/24}") + pod("blue", "blue")
+
+    with isolated_host(tmp_path) as lab, ExitStack() as cleanup:
+        # The servers need a namespace of their own, because the proxy refuses the machine's addresses.
+        outside = f"outside-{lab.settings.name}"
+        namespaces.create(outside)
+        cleanup.callback(namespaces.remove, outside)
+        lab.shell(f"""
+            ip link add out0 up type veth peer name eth0 netns {outside}
+            ip addr add 11.0.0.1/24 dev out0
+            ip -n {outside} addr add {PUBLIC}/24 dev eth0
+            ip -n {outside} link set eth0 up
+        """)
+
+        def open_outside(make_socket):
+            return cleanup.enter_context(run_inside(namespaces.path(outside), make_socket))
+
+        open_outside(lambda: socket.create_server((PUBLIC, 80)))
+        udp = {}
+        for service, port in {"dns": 53, "ntp": 123, "syslog": 514}.items():
+            udp[service] = open_outside(lambda: socket.socket(type=socket.SOCK_DGRAM))
+            udp[service].bind((PUBLIC, port))
+            udp[service].settimeout(WAIT_TIMEOUT_S)
+        lab.up(manifests)
+
+        assert lab.ok_in_pod("blue", "python3", "-E", "-c", USE_BUILT_IN_SERVICES) == "HTTP/1.1 200\n"
+        assert b"\7outside\7example" in udp["dns"].recv(512).lower()
+        assert udp["ntp"].recv(512)[0] & 7 == 3  # the mode of a client (RFC 5905, 7.3)
+        assert b"from the Pod" in udp["syslog"].recv(512)
 
 
 def slirp_of(pid):
