@@ -106,7 +106,7 @@ def _httptools_class(max_bytes: int) -> type[asyncio.Protocol]:
         _pending_bytes = 0
         """The size of the reads since the last that had body or the end of a header. Trailers count too."""
 
-        def data_received(self, data: bytes) -> None:
+        def data_received(self, data: Any) -> None:  # bytes, and since uvicorn 0.59 also a memoryview
             if self.is_refused:
                 return
             self._pending_bytes += len(data)
