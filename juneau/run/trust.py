@@ -35,6 +35,7 @@ VARIABLES: Final = {
         ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "PIP_CERT", "GIT_SSL_CAINFO"), _ALL
     ),
     **dict.fromkeys(("AWS_CA_BUNDLE", "CARGO_HTTP_CAINFO", "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"), _ALL),
+    "HTTPLIB2_CA_CERTS": _ALL,  # Google's API client for Python
     **dict.fromkeys(("NODE_EXTRA_CA_CERTS", "DENO_CERT"), _OWN),
     "JAVA_TOOL_OPTIONS": f"-Djavax.net.ssl.trustStore={_FOR_JAVA}",
 }

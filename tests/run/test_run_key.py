@@ -78,6 +78,15 @@ def test_a_method_override_reaches_the_server(user, machine):
     assert machine.api.calls[0].headers.get_all("X-HTTP-Method-Override") == ["GET"]
 
 
+def test_the_file_that_httplib2_reads_has_the_runs_ca(user):
+    client = """import http.client, os, ssl
+context = ssl.create_default_context(cafile=os.environ["HTTPLIB2_CA_CERTS"])  # no other CA is loaded
+connection = http.client.HTTPSConnection("api.example.com", context=context)
+connection.request("GET", "/")
+print(connection.getresponse().status)"""
+    assert user.ok(OPTION, "python3", "-c", client) == "200\n"
+
+
 def test_another_credential_needs_its_own_option(user, machine):
     curl = "curl", "-sS", "-H", "Authorization: Bearer mine", URL
     done = user.run(OPTION, "--allow=api.example.com", *curl)
