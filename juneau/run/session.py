@@ -99,7 +99,8 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
                     await stack.enter_async_context(gateway().on(sock, mac, watchdog.expect_exit))
                 return int(await running)
 
-        status = _run_loop(main, for_services=bool(network.handlers))
+        # The proxy of --key needs the loop of services too, because uvloop's TLS can cut a download.
+        status = _run_loop(main, for_services=bool(network.handlers or network.keys))
     if status == NOT_FOUND:
         hints += [f"the profile names {each}, which does not exist" for each in confinement.missing]
     if status > 0:

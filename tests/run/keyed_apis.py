@@ -70,8 +70,9 @@ class Api(BaseHTTPRequestHandler):
             finally:
                 self.close_connection = True
                 self.server.has_seen_close.set()
-        elif self.path == "/mirror":
+        elif self.path.startswith("/mirror"):
             self.send(200, body)
+            self.close_connection |= self.path == "/mirror-then-close"
         else:
             self.send(200, f"{credential}\n".encode(), {"X-Echo": credential})
             self.close_connection |= self.path == "/then-close"

@@ -120,6 +120,20 @@ def test_large_bodies_pass_unchanged(user, cwd):
     assert (cwd / "got").read_bytes() == (cwd / "sent").read_bytes()
 
 
+def test_a_slow_client_gets_the_whole_answer_of_a_server_that_closes(user):
+    client = """import http.client, time
+for size in range(900_000, 1_200_000, 23_000):
+    connection = http.client.HTTPSConnection("api.example.com")
+    connection.request("POST", "/mirror-then-close", bytes(size))
+    answer = connection.getresponse()
+    while piece := answer.read(32_768):
+        size -= len(piece)
+        time.sleep(0.003)
+    print(size)
+"""
+    assert user.ok(OPTION, "python3", "-c", client).split() == ["0"] * 14
+
+
 def test_clients_that_leave_at_any_point_disturb_no_other(user):
     client = r"""import concurrent.futures, socket, ssl, struct
 context = ssl.create_default_context()
