@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from juneau.netstack.aio.streams import StreamReader, StreamWriter
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT
@@ -27,6 +27,10 @@ OUTLIVED_S: Final = 60.0
 """The virtual seconds for which a handler may continue after its connection was lost."""
 _measured: Final[WeakSet[asyncio.WriteTransport]] = WeakSet()
 """The transports whose `get_write_buffer_size` was called since the last write of their handler."""
+_after_read_yield: Final[WeakKeyDictionary[asyncio.Task[Any], tuple[int, int]]] = WeakKeyDictionary()
+"""For each task that juneau's own read has suspended although it had data: the iteration of the event loop in
+which the task has continued, and the one in which it would still run without such reads.
+"""
 
 
 class ServiceDefect(AssertionError):
@@ -73,6 +77,20 @@ def _watching_subclass(transport_class: Any) -> type:
     return type(transport_class.__name__, (transport_class,), members)
 
 
+def _iteration_of_handler() -> int:
+    """Return the iteration of the event loop, without those that only juneau's reads have made the running
+    task wait for. A handler cannot know of these, so it need not call `drain` before them.
+    """
+    loop: Any = asyncio.get_running_loop()
+    iteration: int = loop.iterations
+    task = asyncio.current_task()
+    if task is not None and task in _after_read_yield:
+        continued_in, began_in = _after_read_yield[task]
+        if continued_in == iteration:
+            return began_in
+    return iteration
+
+
 class _Writer(StreamWriter):
     _undrained = 0
     _undrained_before = 0
@@ -101,9 +119,9 @@ class _Writer(StreamWriter):
             _measured.remove(self.transport)
             self._undrained = self._undrained_before = 0
 
-        loop: Any = asyncio.get_running_loop()
-        if self._iteration != loop.iterations:
-            self._iteration = loop.iterations
+        iteration = _iteration_of_handler()
+        if self._iteration != iteration:
+            self._iteration = iteration
             self._undrained_before = self._undrained
         if self._undrained_before > UNDRAINED_BYTES and not self.transport.is_closing():
             raise defect(
@@ -129,6 +147,15 @@ class _Reader(StreamReader):
     readline = _counted("readline")
     readexactly = _counted("readexactly")
     readuntil = _counted("readuntil")
+
+    async def _yield_if_over_budget(self) -> None:
+        began_in = _iteration_of_handler()
+        await super()._yield_if_over_budget()
+
+        loop: Any = asyncio.get_running_loop()
+        task = asyncio.current_task()
+        if task is not None:
+            _after_read_yield[task] = loop.iterations, began_in
 
     def count(self) -> None:
         if self.at_eof() or self.exception() is not None:

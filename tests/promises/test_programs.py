@@ -550,6 +550,52 @@ def test_each_item_of_a_wsgi_stream_is_one_http_chunk():
     assert sizes_and_chunks[1::2] == [*rows, b""]
 
 
+# Reads
+
+
+@right_since("0.12.0", Reason.RESTORED_BEHAVIOUR)
+def test_a_handler_may_answer_a_buffered_batch_with_one_drain():
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            for _ in range(int(await reader.readline())):
+                writer.write(b"OK " + await reader.readline())
+            await writer.drain()
+
+    with ServiceNetwork(Shop) as net:
+        answer = net.run(ask("shop", b"1500\n" + 1500 * b"key\n"), on=net.pod("blue"))
+    assert answer == 1500 * b"OK key\n"
+
+
+@right_since("0.12.0", Reason.RESTORED_BEHAVIOUR)
+def test_a_protocol_may_feed_a_reader_from_a_buffer_that_it_reuses():
+    data = b"".join(b"%09d\n" % number for number in range(10_000))
+
+    async def echo(reader, writer):
+        writer.write(await reader.readexactly(len(data)))
+        writer.close()
+
+    class Receiver(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
+        def __init__(self):
+            self.reader = asyncio.StreamReader()
+            self.view = memoryview(bytearray(8192))
+            super().__init__(self.reader, echo)
+
+        def get_buffer(self, size_hint):
+            return self.view
+
+        def buffer_updated(self, size):
+            self.reader.feed_data(self.view[:size])
+
+    class Shop(VpcService):
+        async def start(self):
+            self.server = await asyncio.get_running_loop().create_server(Receiver, port=7000)
+
+    with ServiceNetwork(Shop) as net:
+        assert net.run(ask("shop", data), on=net.pod("blue")) == data
+
+
 # Workers
 
 

@@ -188,8 +188,18 @@ async def test_a_reader_of_asyncio_becomes_ours_and_keeps_its_data():
     reader.feed_data(b"early\n")
     use_own_reader(protocol)
     protocol.data_received(b"late\n")
-    assert type(reader) is StreamReader
+    assert isinstance(reader, StreamReader)
     assert [await reader.readline(), await reader.readline()] == [b"early\n", b"late\n"]
+
+
+async def test_a_reader_of_asyncio_still_copies_what_it_is_fed():
+    reader = asyncio.StreamReader()
+    use_own_reader(asyncio.StreamReaderProtocol(reader))
+    buffer = memoryview(bytearray(b"a" * 8_192))
+    reader.feed_data(buffer)
+    buffer[:] = b"b" * 8_192
+    reader.feed_data(buffer)
+    assert await reader.readexactly(16_384) == b"a" * 8_192 + b"b" * 8_192
 
 
 async def test_a_programs_own_reader_class_stays():
