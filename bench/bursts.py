@@ -1,13 +1,14 @@
 """The round trips of one VPC, while a Pod of another VPC sends a burst of short messages to the same worker.
 
-A burst is 20,000 messages that get no reply, and the handler computes for 0.15 ms on each. Meanwhile the
-other VPC's Pod sends a request every 2 ms. The table has the medians of all rounds. The command fails if the
-99th percentile beside a burst to a TCP handler is 30 ms or more.
+A burst is 20,000 messages of 16 bytes that get no reply, and the service computes for 50 µs on each.
+Meanwhile the other VPC's Pod sends a request every 2 ms. The table has the medians of all rounds. The command
+fails if a row with a goal has a 99th percentile of 30 ms, or a longest round trip of 100 ms.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -15,26 +16,53 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 from bench import build, cpus
-from bench.load.burst_clients import MESSAGES
-from bench.model import JUNEAU, BenchError, Peer, Settings, Unavailable, python_module, run
-from bench.peers import subnets
+from bench.load.burst_clients import HANDSHAKES, MESSAGES, PROXIED_HOST, TINY_FRAMES
+from bench.model import JUNEAU, ROOT, BenchError, Peer, Settings, Unavailable, python_module, run
+from bench.netns import within
+from bench.peers import dns, subnets
 from bench.peers.juneau import lab, pod, unpacked
+from bench.peers.process import serving
 from bench.report import markdown, number
+from juneau.lab.pods.launch_plan import node_netns
 
 KINDS: Final = {
     "none": "none",
     "tcp": "lines to a TCP handler",
     "tcp-100": "the same on 100 connections",
     "tls": "the same on one connection with TLS",
+    "blocks": "lines to a handler that calls `read(65536)`",
+    "wait-for": "the same within `asyncio.wait_for`",
+    "anyio": "lines to a server of anyio",
+    "protocol": "lines to an `asyncio.Protocol`",
+    "protocol-50": "the same on 50 connections",
+    "websocket": "messages to a WebSocket of an ASGI `app`",
+    "upstream": "lines from an upstream server",
+    "handshakes": "200 TLS handshakes at once",
+    "credential-proxy": "WebSocket frames of one byte through the credential proxy",
+    "protocol-tls": "lines in full TLS records to a Protocol",
+    "after-bulk": "8 MiB of bulk data to a Protocol, and then lines",
     "udp": "datagrams to a UDP handler",
     "udp-async": "datagrams to an `async` UDP handler",
-    "websocket": "messages to a WebSocket of an ASGI `app`",
 }
 """The titles of the rows, by the keys of `burst_clients.BURSTS`."""
-GOAL_MS: Final = 30
-_WITH_GOAL: Final = "tcp", "tcp-100", "tls"
+GOAL_P99_MS: Final = 30
+GOAL_LONGEST_MS: Final = 100
+_WITHOUT_GOAL: Final = "none", "protocol-tls", "after-bulk", "udp", "udp-async"
+_EXPECTED_MESSAGES: Final = {"none": 0, "handshakes": HANDSHAKES, "credential-proxy": TINY_FRAMES}
+_PROXY_PACKAGE: Final = ROOT / "packages/credential-proxy"
+_RULES: Final = """
+host."{host}" = {{connect_to = "{address}:443", ca_file = "ca.crt"}}
+
+[[rule]]
+namespace = "default"
+service_account = "default"
+host = "{host}"
+key_file = "key"
+allow = ["WEBSOCKET /"]
+"""
 _CLIENT: Final = python_module("bench.load.burst_clients")
 _TIMEOUT_S: Final = 90
 
@@ -49,21 +77,46 @@ class Result(NamedTuple):
 def two_vpcs(package: Path | None) -> Iterator[tuple[Peer, Peer]]:
     """Yield the Pod that sends the bursts, and the Pod of the other VPC."""
     settings = Settings()
-    with tempfile.TemporaryDirectory() as folder:
-        manifests = Path(folder, "lab.yaml")
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        stack.enter_context(patch.dict(os.environ, PYTHONPATH=str(_PROXY_PACKAGE)))
+        manifests = folder / "lab.yaml"
         manifests.write_text(subnets.manifests(2, per_vpc=1, pods={"sender": 0, "neighbour": 1}))
-        secret = Path(folder, "secret")
-        secret.mkdir()
-        create = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=bursts -keyout - -out -"
-        (secret / "tls.pem").write_text(run(*create.split()))
+        secret = _make_secret(folder)
 
         options = [f"--service-secret=burst-service={secret}"]
-        service = "bench/peers/burst_service.py:Bursts"
-        with lab(settings, manifests, [service], package=package, options=options) as up:
-            yield (
-                pod(up, "sender", settings, JUNEAU, {}, vip=subnets.vip(0)),
-                pod(up, "neighbour", settings, JUNEAU, {}, vip=subnets.vip(1)),
-            )
+        services = [f"bench/peers/burst_service.py:{name}" for name in ("Bursts", "Proxy")]
+        up = stack.enter_context(lab(settings, manifests, services, package=package, options=options))
+
+        netns, address = stack.enter_context(dns.upstream_namespace(node_netns(up.name)))
+        command = [*python_module("bench.peers.burst_upstream"), str(secret / f"{PROXIED_HOST}.pem")]
+        upstream = stack.enter_context(serving([*settings.client(), *within(netns), *command]))
+        upstream.until(lambda: upstream.has_printed("ready"))
+        (secret / "upstream").write_text(address)
+        (secret / "rules.toml").write_text(_RULES.format(host=PROXIED_HOST, address=address))
+
+        # The worker needs a moment to see the new files.
+        sender = pod(up, "sender", settings, JUNEAU, {}, vip=subnets.vip(0))
+        upstream.until(lambda: _send_burst(sender, "credential-proxy") > 0)
+        yield sender, pod(up, "neighbour", settings, JUNEAU, {}, vip=subnets.vip(1))
+
+
+def _make_secret(folder: Path) -> Path:
+    secret = folder / "secret"
+    command = python_module("juneau_credential_proxy.cli")
+    run(*command, "certificates", f"--ca={folder}/ca", f"--secret={secret}", PROXIED_HOST)
+    (secret / "ca.crt").write_bytes((folder / "ca/ca.crt").read_bytes())
+    (secret / "key").write_text("invented-key-of-the-bench")
+
+    # With RSA, a handshake costs the server most.
+    create = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=bursts -keyout - -out -"
+    (secret / "tls.pem").write_text(run(*create.split()))
+    return secret
+
+
+def _send_burst(sender: Peer, kind: str) -> int:
+    """Return the number of messages that the service has processed."""
+    return int(sender.client(*_CLIENT, sender.address, kind, timeout=_TIMEOUT_S))
 
 
 def measure(sender: Peer, neighbour: Peer, kind: str) -> Result:
@@ -71,20 +124,27 @@ def measure(sender: Peer, neighbour: Peer, kind: str) -> Result:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as round_trips:
         assert round_trips.stdout is not None
         round_trips.stdout.readline()  # it is connected
-        processed = int(sender.client(*_CLIENT, sender.address, kind, timeout=_TIMEOUT_S))
+        processed = _send_burst(sender, kind)
         output, _ = round_trips.communicate(timeout=_TIMEOUT_S)
     if round_trips.returncode:
         raise BenchError("the round trips of the other VPC have failed")
 
     # A worker that drops messages must not look fairer. Only datagrams may be dropped.
-    if kind != "none" and not kind.startswith("udp") and processed != MESSAGES:
-        raise BenchError(f"the service has processed {processed} of {MESSAGES} messages of the burst {kind}")
+    expected = _EXPECTED_MESSAGES.get(kind, MESSAGES)
+    if not kind.startswith("udp") and processed != expected:
+        raise BenchError(f"the service has processed {processed} of {expected} messages of the burst {kind}")
     p99_ms, longest_ms = map(float, output.split())
     return Result(p99_ms, longest_ms, processed)
 
 
 def median_of(rounds: Sequence[Result]) -> Result:
     return Result(*map(median, zip(*rounds, strict=True)))
+
+
+def misses_goal(kind: str, result: Result) -> bool:
+    if kind in _WITHOUT_GOAL:
+        return False
+    return result.p99_ms >= GOAL_P99_MS or result.longest_ms >= GOAL_LONGEST_MS
 
 
 def table(results: dict[str, Result]) -> str:
@@ -120,9 +180,9 @@ def main() -> None:
         raise SystemExit(f"bench.bursts: {error}") from None
 
     print(table(results))
-    missed = [kind for kind in _WITH_GOAL if kind in results and results[kind].p99_ms >= GOAL_MS]
+    missed = [kind for kind, result in results.items() if misses_goal(kind, result)]
     if missed:
-        raise SystemExit(f"bench.bursts: the p99 beside {', '.join(missed)} is not below {GOAL_MS} ms")
+        raise SystemExit(f"bench.bursts: the other VPC has waited too long beside {', '.join(missed)}")
 
 
 if __name__ == "__main__":

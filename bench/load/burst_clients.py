@@ -6,6 +6,7 @@ neighbour makes round trips until its input ends, and prints their 99th percenti
 
 from __future__ import annotations
 
+import asyncio
 import select
 import socket
 import ssl
@@ -14,6 +15,8 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
+from ipaddress import IPv4Address
 from typing import Final
 
 TCP: Final = 9020
@@ -21,15 +24,28 @@ TLS: Final = 9021
 WEBSOCKET: Final = 9022
 UDP: Final = 9023
 ASYNC_UDP: Final = 9024
+BLOCKS: Final = 9025
+BLOCKS_WITH_TIMEOUT: Final = 9026
+ANYIO: Final = 9027
+PROTOCOL: Final = 9028
+PROTOCOL_TLS: Final = 9029
+FROM_UPSTREAM: Final = 9030
+UPSTREAM_LINES: Final = 9031
+PROXIED_HOST: Final = "api.example.com"
 
 ASK: Final = b"ask\n"
 """The service answers this line with the number of messages that it has processed for the caller's VPC."""
 MESSAGES: Final = 20_000
-_MESSAGE: Final = b"put 21.5 ok\n"
+MESSAGE: Final = b"put 21.5 ok xyz\n"
+LINES: Final = MESSAGE * MESSAGES
+HANDSHAKES: Final = 200
+TINY_FRAME: Final = b"\x82\x01."
+TINY_FRAMES: Final = 100_000
+_BULK: Final = (bytes(65_535) + b"\n") * 128
 _INTERVAL_S: Final = 0.002
 _TIMEOUT_S: Final = 60
 _UPGRADE: Final = (
-    b"GET / HTTP/1.1\r\nHost: bursts\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"GET / HTTP/1.1\r\nHost: api.example.com\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
 )
 
@@ -47,16 +63,45 @@ def _read_reply(connection: socket.socket) -> int:
     return int(connection.recv(16))  # each reply has 16 bytes
 
 
-def _lines(address: str, opened: ExitStack, connections: int = 1) -> None:
-    for connection in [opened.enter_context(_connect(address, TCP)) for _ in range(connections)]:
-        connection.sendall(_MESSAGE * (MESSAGES // connections))
-
-
-def _lines_with_tls(address: str, opened: ExitStack) -> None:
+def _tls_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    opened.enter_context(context.wrap_socket(_connect(address, TLS))).sendall(_MESSAGE * MESSAGES)
+    return context
+
+
+def _lines(address: str, opened: ExitStack, *, port: int, connections: int = 1) -> None:
+    for connection in [opened.enter_context(_connect(address, port)) for _ in range(connections)]:
+        connection.sendall(MESSAGE * (MESSAGES // connections))
+
+
+def _lines_with_tls(address: str, opened: ExitStack, *, port: int) -> None:
+    opened.enter_context(_tls_context().wrap_socket(_connect(address, port))).sendall(LINES)
+
+
+def _lines_after_bulk(address: str, opened: ExitStack) -> None:
+    opened.enter_context(_connect(address, PROTOCOL)).sendall(_BULK + LINES)
+
+
+def _handshakes(address: str, _: ExitStack) -> None:
+    async def fill_pool() -> None:
+        opening = (asyncio.open_connection(address, TLS, ssl=context) for _ in range(HANDSHAKES))
+        for reader, writer in await asyncio.gather(*opening):
+            writer.write(MESSAGE + ASK)  # the service counts one message for each handshake
+            await reader.readline()
+            writer.transport.abort()
+
+    context = _tls_context()
+    asyncio.run(fill_pool())
+
+
+def _frames_through_proxy(address: str, opened: ExitStack) -> int:
+    """Receive the upstream server's frames through the credential proxy, and return their number."""
+    plain = _connect(str(IPv4Address(address) + 1), 443)
+    connection = opened.enter_context(_tls_context().wrap_socket(plain, server_hostname=PROXIED_HOST))
+    connection.sendall(_UPGRADE)
+    received = b"".join(iter(partial(connection.recv, 65_536), b""))
+    return received.count(TINY_FRAME)
 
 
 def _frames(address: str, opened: ExitStack) -> None:
@@ -64,24 +109,34 @@ def _frames(address: str, opened: ExitStack) -> None:
     connection.sendall(_UPGRADE)
     if not connection.recv(1_000).startswith(b"HTTP/1.1 101"):
         sys.exit("the service has refused the WebSocket")
-    binary_frame = bytes([0x82, 0x80 | len(_MESSAGE), 0, 0, 0, 0]) + _MESSAGE  # its mask is zero
+    binary_frame = bytes([0x82, 0x80 | len(MESSAGE), 0, 0, 0, 0]) + MESSAGE  # its mask is zero
     connection.sendall(binary_frame * MESSAGES)
 
 
 def _datagrams(address: str, port: int) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
         for _ in range(MESSAGES):
-            sender.sendto(_MESSAGE, (address, port))
+            sender.sendto(MESSAGE, (address, port))
 
 
 BURSTS: Final[dict[str, Callable[[str, ExitStack], object]]] = {
     "none": lambda *_: time.sleep(1),
-    "tcp": _lines,
-    "tcp-100": lambda address, opened: _lines(address, opened, 100),
-    "tls": _lines_with_tls,
+    "tcp": partial(_lines, port=TCP),
+    "tcp-100": partial(_lines, port=TCP, connections=100),
+    "tls": partial(_lines_with_tls, port=TLS),
+    "blocks": partial(_lines, port=BLOCKS),
+    "wait-for": partial(_lines, port=BLOCKS_WITH_TIMEOUT),
+    "anyio": partial(_lines, port=ANYIO),
+    "protocol": partial(_lines, port=PROTOCOL),
+    "protocol-50": partial(_lines, port=PROTOCOL, connections=50),
+    "websocket": _frames,
+    "upstream": lambda address, opened: opened.enter_context(_connect(address, FROM_UPSTREAM)),
+    "handshakes": _handshakes,
+    "credential-proxy": _frames_through_proxy,
+    "protocol-tls": partial(_lines_with_tls, port=PROTOCOL_TLS),
+    "after-bulk": _lines_after_bulk,
     "udp": lambda address, _: _datagrams(address, UDP),
     "udp-async": lambda address, _: _datagrams(address, ASYNC_UDP),
-    "websocket": _frames,
 }
 
 
@@ -89,7 +144,10 @@ def burst(address: str, kind: str) -> None:
     with ExitStack() as opened:
         counter = opened.enter_context(_connect(address, TCP))
         at_start = processed = _ask(counter)
-        BURSTS[kind](address, opened)
+        counted_by_client = BURSTS[kind](address, opened)
+        if isinstance(counted_by_client, int):
+            print(counted_by_client)
+            return
 
         # Datagrams may have been dropped, so wait until the count stands still.
         while processed - at_start < MESSAGES:

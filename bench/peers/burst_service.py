@@ -1,17 +1,41 @@
-"""The service of `bench.bursts`. It computes for WORK_S on each short message, and sends no reply to it."""
+"""The services of `bench.bursts`. They are in one file, so that they share a worker.
+
+`Bursts` computes for WORK_S on each short message, and sends no reply to it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
 import time
+from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Any, Final
 
-from bench.load import burst_clients as ports
-from juneau.services import Listener, PacketRequest, Protocol, Responder, VpcService
+import anyio
+from anyio.abc import SocketStream
+from juneau_credential_proxy.service import CredentialProxy
 
-WORK_S: Final = 0.00015
-"""About what a broker needs to parse a message and to pass it to three subscribers."""
+from bench.load import burst_clients as ports
+from juneau.services import Listener, PacketRequest, Protocol, Responder, ServiceSettings, VpcService
+
+WORK_S: Final = 0.00005
+"""About what a broker needs to parse a message and to pass it to a subscriber."""
+_BLOCK: Final = 65_536
+
+
+class Lines(asyncio.Protocol):
+    """Splits what it gets into lines, and processes the short ones. A long line stands for bulk data."""
+
+    def __init__(self, process: Callable[[], None]) -> None:
+        self._process = process
+        self._incomplete = b""
+
+    def data_received(self, data: bytes) -> None:
+        *lines, self._incomplete = (self._incomplete + data).split(b"\n")
+        for line in lines:
+            if len(line) < len(ports.MESSAGE):
+                self._process()
 
 
 async def app(scope: dict[str, Any], receive: Any, send: Any) -> None:
@@ -22,7 +46,7 @@ async def app(scope: dict[str, Any], receive: Any, send: Any) -> None:
             scope["state"]["service"].process()
 
 
-class Bursts(VpcService, app=app):
+class Bursts(VpcService, app=app, connects_to_pods=False):
     offset = 3
 
     def __init__(self) -> None:
@@ -34,10 +58,22 @@ class Bursts(VpcService, app=app):
         return (
             Listener(Protocol.TCP, ports.TCP, self.handle_tcp),
             Listener(Protocol.TCP, ports.TLS, self.handle_tcp, ssl=context),
+            Listener(Protocol.TCP, ports.BLOCKS, self.read_blocks),
+            Listener(Protocol.TCP, ports.BLOCKS_WITH_TIMEOUT, self.read_blocks_with_timeout),
+            Listener(Protocol.TCP, ports.PROTOCOL, protocol_factory=self.new_lines),
+            Listener(Protocol.TCP, ports.PROTOCOL_TLS, protocol_factory=self.new_lines, ssl=context),
+            Listener(Protocol.TCP, ports.FROM_UPSTREAM, self.read_upstream),
             Listener(Protocol.TCP, ports.WEBSOCKET),
             Listener(Protocol.UDP, ports.UDP, self.handle_udp),
             Listener(Protocol.UDP, ports.ASYNC_UDP, self.handle_udp_in_task),
         )
+
+    async def serve(self, vpc: object) -> None:
+        listener = await anyio.create_tcp_listener(local_host="0.0.0.0", local_port=ports.ANYIO)
+        await listener.serve(self.read_with_anyio)
+
+    def new_lines(self) -> Lines:
+        return Lines(self.process)
 
     def process(self) -> None:
         self._processed += 1
@@ -53,8 +89,40 @@ class Bursts(VpcService, app=app):
                 self.process()
             await writer.drain()
 
+    async def read_blocks(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        lines = self.new_lines()
+        while data := await reader.read(_BLOCK):
+            lines.data_received(data)
+
+    async def read_blocks_with_timeout(self, reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+        lines = self.new_lines()
+        while data := await asyncio.wait_for(reader.read(_BLOCK), 60):
+            lines.data_received(data)
+
+    async def read_with_anyio(self, stream: SocketStream) -> None:
+        lines = self.new_lines()
+        with suppress(anyio.BrokenResourceError):
+            async with stream:
+                async for data in stream:
+                    lines.data_received(data)
+
+    async def read_upstream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        address = self.read_secret("upstream").decode()
+        rows, upstream = await asyncio.open_connection(address, ports.UPSTREAM_LINES)
+        with closing(upstream):
+            async for _ in rows:
+                self.process()
+
     def handle_udp(self, request: PacketRequest, responder: Responder) -> None:
         self.process()
 
     async def handle_udp_in_task(self, request: PacketRequest, responder: Responder) -> None:
         self.process()
+
+
+class Proxy(CredentialProxy):
+    name = "credential-proxy"
+    offset = 4
+    settings_class = ServiceSettings  # type: ignore[assignment]  # enabled in every VPC
+    pod_file = None
+    pod_env = {}  # noqa: RUF012

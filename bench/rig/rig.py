@@ -31,7 +31,6 @@ from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.types import Nic, PlaneSettings, ReturnPath
 from juneau.services import Registry, ServiceHost, VirtualService
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
-from juneau.services.hosting.kernel_tls import KernelTls
 from juneau.services.hosting.loop import ServiceLoop
 from juneau.services.hosting.task_exits import contain_exits
 
@@ -135,7 +134,7 @@ class UvLoop(LoopMixin, uvloop.Loop):
     pass
 
 
-class WorkerLoop(LoopMixin, ServiceLoop, KernelTls, CompleteUvloop, uvloop.Loop):
+class WorkerLoop(LoopMixin, ServiceLoop, CompleteUvloop, uvloop.Loop):
     """With all that a worker adds."""
 
     def __init__(self, clock: Clock) -> None:
@@ -241,6 +240,8 @@ class Rig:
             loop=self.loop,
             route=lambda _: path,
         )
+        if isinstance(self.loop, WorkerLoop) and hasattr(self.stack.scheduler, "rationing"):  # from 0.12.0
+            self.stack.scheduler.rationing = self.stack.read_budget
         self.dispatcher = Dispatcher(lambda _: self.stack, counters, vnet_header=True)
         self.dispatcher.paths = {NIC.ifindex: path}
         self.counters = counters

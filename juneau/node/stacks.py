@@ -113,4 +113,5 @@ class Stacks:
         )
         # All stacks of this process compete for one event loop, so their schedulers share this state.
         async_stack.scheduler.contention = self._contention
+        async_stack.scheduler.rationing = async_stack.read_budget
         return async_stack

@@ -18,6 +18,19 @@ def test_each_burst_is_processed_and_has_a_figure():
     assert results["udp"].processed > 0
 
 
+@pytest.mark.parametrize(
+    ("kind", "p99_ms", "longest_ms", "is_missed"),
+    [
+        ("anyio", 29, 99, False),
+        ("anyio", 30, 30, True),
+        ("anyio", 5, 100, True),
+        ("after-bulk", 99, 800, False),
+    ],
+)
+def test_a_row_with_a_goal_must_meet_both_limits(kind, p99_ms, longest_ms, is_missed):
+    assert bursts.misses_goal(kind, bursts.Result(p99_ms, longest_ms, MESSAGES)) is is_missed
+
+
 def test_the_table_has_the_median_of_each_column():
     result = bursts.median_of([bursts.Result(1, 9, 20), bursts.Result(3, 7, 20), bursts.Result(2, 80, 20)])
     assert bursts.table({"tcp": result}).endswith("| lines to a TCP handler | 2 | 9 | 20 |")

@@ -22,10 +22,11 @@ import logging
 from contextvars import Context
 from typing import Any, Final, TypeAlias
 
-from juneau.netstack.aio.asyncio_internals import pauses_only_drain, reader_of, unread_bytes
+from juneau.netstack.aio.asyncio_internals import SSLProtocol, pauses_only_drain, reader_of, unread_bytes
 from juneau.netstack.aio.delayed_reset import DelayedReset
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.io_scheduler import Scheduler
+from juneau.netstack.aio.read_budget import Ration
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import SECOND, CloseReason, Misuse
 
@@ -72,8 +73,8 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 class ConnectionDataPump:
     __slots__ = (
         "_burst_began_at", "_burst_writes", "_context", "_eof_received", "_in_context",
-        "_is_buffered_protocol", "_is_yielding", "_read_ahead_until", "_read_scheduled", "_scheduler",
-        "_started", "_takes_views", "_transport", "_wakes_at_burst", "_wakes_at_delivery",
+        "_is_buffered_protocol", "_is_yielding", "_ration", "_read_ahead_until", "_read_scheduled",
+        "_scheduler", "_started", "_takes_views", "_transport", "_wakes_at_burst", "_wakes_at_delivery",
         "_writes_since_read", "_yielding_readers", "closing", "conn", "eof_written", "high_water",
         "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk",
         "resets_on_close", "snd_limit",
@@ -108,6 +109,7 @@ class ConnectionDataPump:
         self._read_ahead_until = 0  # until this time, a StreamReader may fetch data without waiting
         self._wakes_at_delivery = 0  # tells whether the loop has run since the last data or connection_made
         self._eof_received = False
+        self._ration: Ration | None = None  # None until a delivery is timed
         self._yielding_readers = 0  # the tasks between `begin_read_yield` and `end_read_yield`
 
         # Writing
@@ -231,8 +233,12 @@ class ConnectionDataPump:
         self._started = True
         self._wakes_at_delivery = self._scheduler.wakes
 
-        if getattr(self.protocol, "takes_views", False):  # juneau's own streams read at once, as on uvloop
-            self.on_readable()
+        # A timed delivery must wake the handler, or it would miss the handler's work.
+        budget = self._scheduler.rationing
+        waiting_bytes = self.conn.rcv.chunks.size
+        is_timed = budget is not None and waiting_bytes > 0 and not budget.would_allow_untimed(waiting_bytes)
+        if getattr(self.protocol, "takes_views", False) and not is_timed:
+            self.on_readable()  # juneau's own streams read at once, as on uvloop
         else:  # as on asyncio's loop, a task that `connection_made` has started runs first
             self._read_soon()
 
@@ -271,11 +277,12 @@ class ConnectionDataPump:
         """
         deadline = self._read_ahead_until
         if self.conn.rcv.chunks.size and self.is_reading() and self._scheduler.clock() < deadline:
-            self._read_data()
+            self._read_data(is_read_ahead=True)
             self._read_ahead_until = deadline  # `_read_data` has renewed it, which could starve other tasks
 
-    def _read_data(self) -> None:
-        """Deliver one chunk of received data to the protocol, and schedule the next read.
+    def _read_data(self, *, is_read_ahead: bool = False) -> bool:
+        """Deliver one chunk of received data to the protocol, and schedule the next read. Return False if the
+        connection must first wait for a turn of its stack.
 
         A chunk is up to `read_chunk` bytes, or what fits the buffer of a BufferedProtocol. Further data and
         EOF wait for the next loop iteration.
@@ -284,8 +291,25 @@ class ConnectionDataPump:
         scheduler = self._scheduler
         rcv = conn.rcv
 
+        # If other VPCs use the loop, the stack's budget decides how much may be delivered. A task that reads
+        # ahead has just shown that it is quick.
+        size = self.read_chunk
+        waiting_bytes = rcv.chunks.size
+        budget = scheduler.rationing
+        ration = None
+        if (
+            budget is not None
+            and not is_read_ahead
+            and not budget.allows_untimed(self._ration, waiting_bytes)
+        ):
+            ration = self._ration = self._ration or Ration()
+            is_tls = isinstance(self.protocol, SSLProtocol)
+            size = min(size, budget.begin_delivery(ration, waiting_bytes, self._on_turn, is_tls=is_tls))
+            if not size:
+                return False
+
         # If much data waits, a StreamReader may for a short time fetch more by itself (`read_ahead`).
-        self._read_ahead_until = scheduler.clock() + QUICK_US if rcv.chunks.size > READ_CHUNK else 0
+        self._read_ahead_until = scheduler.clock() + QUICK_US if waiting_bytes > READ_CHUNK else 0
 
         # A protocol that has answered the last data with one write will probably do so again.
         if self._writes_since_read == 1:
@@ -297,22 +321,32 @@ class ConnectionDataPump:
         was_scheduled = self._read_scheduled
         self._read_scheduled = True
         try:
-            self._deliver(conn)
+            self._deliver(conn, size)
         finally:
             self._read_scheduled = was_scheduled
+            if ration is not None and budget is not None:
+                budget.end_delivery(ration, waiting_bytes - rcv.chunks.size, rcv.chunks.size)
         self._wakes_at_delivery = scheduler.wakes
 
         if conn.in_ready_queue:
             scheduler.wake()  # the window has opened, so a window update may be due
 
         if self.paused:
-            return
+            return True
         if not self._takes_views:  # any protocol but that of a StreamReader
             # asyncio calls `data_received` once in a loop iteration. A scheduled read holds back what
             # arrives until the next. A StreamReader hides the calls, so it needs no such delay.
             self._read_soon()
         elif rcv.chunks.size or rcv.fin_seq is not None or conn.close_reason is not None:
             self._schedule_read()
+        return True
+
+    def _on_turn(self) -> None:
+        reason = self.conn.close_reason
+        if reason is None or reason is CloseReason.NORMAL:
+            self.on_readable()
+        else:
+            self.on_closed(reason)  # it may have left off to wait for this turn
 
     def _read_end(self) -> None:
         """Report EOF to the protocol, or else the error that has ended the connection, if there is one. As on
@@ -324,15 +358,15 @@ class ConnectionDataPump:
         elif self.conn.close_reason is not None:
             self._fail()
 
-    def _deliver(self, conn: TcpConnection) -> None:
+    def _deliver(self, conn: TcpConnection, size: int) -> None:
         """Move received data from the connection to the protocol. If that raises, abort the connection."""
         protocol: Any = self.protocol
         try:
             if self._is_buffered_protocol:
-                self._call(self._fill_buffer, conn, protocol)
+                self._call(self._fill_buffer, conn, protocol, size)
                 return
 
-            pieces = conn.read(self.read_chunk)
+            pieces = conn.read(size)
             if self._takes_views and len(pieces) <= MANY_PIECES:
                 # A StreamReader takes the pieces as they are, which saves the copy of joining them.
                 for piece in pieces:
@@ -344,7 +378,7 @@ class ConnectionDataPump:
         except BaseException as exc:  # noqa: BLE001 (whatever the application raises)
             self._fatal_error(exc, "Fatal error: the protocol failed to process received data.")
 
-    def _fill_buffer(self, conn: TcpConnection, protocol: asyncio.BufferedProtocol) -> None:
+    def _fill_buffer(self, conn: TcpConnection, protocol: asyncio.BufferedProtocol, size: int) -> None:
         """Copy as much received data as fits into the buffer of a BufferedProtocol."""
         buffer: Any = protocol.get_buffer(-1)  # any size will do
         if not len(buffer):
@@ -352,7 +386,8 @@ class ConnectionDataPump:
 
         filled = 0
         with memoryview(buffer) as view:
-            for piece in conn.read(len(view)):
+            is_rationed = size < self.read_chunk
+            for piece in conn.read(min(len(view), size) if is_rationed else len(view)):
                 end = filled + len(piece)
                 view[filled:end] = piece
                 filled = end
@@ -572,7 +607,8 @@ class ConnectionDataPump:
         if reason is CloseReason.ABORTED or reason is CloseReason.QUOTA or has_blocked_writer:
             # Our side has ended it, or a writer would wait for ever. Fail now, after the received data.
             while self.is_reading() and self.conn.recv_queue_bytes:
-                self._read_data()
+                if not self._read_data():
+                    return
             self._fail()
         elif self.paused and self._is_drained_stream():
             # Reading is paused, so no read will find the error. Programs written for earlier releases

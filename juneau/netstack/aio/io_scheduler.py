@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from juneau.netstack.aio.read_budget import ReadBudget
 from juneau.netstack.events import (
     Accepted,
     Closed,
@@ -109,6 +110,9 @@ class Scheduler:
         self.loop = loop
         self.clock = clock
         self._send = send
+
+        self.rationing: ReadBudget | None = None
+        """The budget by which transports ration received data. It is None unless other VPCs use the loop."""
 
         # Sending
         self.burst = TX_BURST_TSO if stack.link.tso else TX_BURST  # the most packets to send in one go
@@ -242,6 +246,8 @@ class Scheduler:
         # check whether the timer is still needed.
         if now - self._settled_at > PAUSE:
             self._timer_checks_left = QUIET_STEPS
+            if self.rationing is not None:
+                self.rationing.time_all_for(PAUSE, now - self._settled_at)
         self._settled_at = now
         if self._timer_checks_left:
             self._timer_checks_left -= 1

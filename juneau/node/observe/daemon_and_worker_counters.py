@@ -27,12 +27,15 @@ class NodeCounters:
     """The counts of the worker processes' lifecycle events, such as restarts, by package name and event."""
     request_durations: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """By the name of a service with an application: see `http_metrics`."""
+    busy_us: Mapping[tuple[str, int], int] = field(default_factory=dict)
+    """The microseconds for which a VPC's TCP data has kept a worker busy, by worker name and VPC id."""
 
 
 async def count(node: Node) -> NodeCounters:
     plane: Counter[str] = Counter()
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
+    busy_us: dict[tuple[str, int], int] = {}
     durations = dict(request_durations_of(node.registry.metrics))  # a lab may run a package in the daemon
 
     # The counters of the processes of services.
@@ -44,6 +47,8 @@ async def count(node: Node) -> NodeCounters:
             plane.update(events)
         elif source == "durations":
             durations[service] = events
+        elif source == "busy":
+            busy_us[service, vpc_id] = events["us"]
         else:
             stacks[vpc_id].update(events)
 
@@ -65,4 +70,4 @@ async def count(node: Node) -> NodeCounters:
             dropped[name] = number
         else:
             passed[name] = number
-    return NodeCounters(dropped, passed, stacks, services, node.workers.events(), durations)
+    return NodeCounters(dropped, passed, stacks, services, node.workers.events(), durations, busy_us)

@@ -127,6 +127,15 @@ async def _of_events(view: ClusterView, counted: NodeCounters) -> AsyncIterator[
             for event, number in events.items():
                 stacks[vpc.name, event] = number
     yield Family("stack_events_total", "Packets and events of a VPC's stack.", ("vpc", "event"), stacks)
+
+    busy_s: dict[tuple[str, ...], float] = {}
+    async for (worker, vpc_id), busy_us in paced(counted.busy_us.items()):
+        vpc = view.vpc_by_id.get(vpc_id)
+        if vpc and busy_us:  # most VPCs send nothing to most workers
+            busy_s[worker, vpc.name] = busy_us / 1e6
+    meaning = "Time that a worker has spent on a VPC's TCP data."
+    yield Family("worker_busy_seconds_total", meaning, ("worker", "vpc"), busy_s)
+
     services: Counter[tuple[str, ...]] = Counter()
     async for (tenant, service), events in paced(counted.services.items()):
         place = service_and_failure_stats.names(view, tenant.subnet_id)

@@ -20,8 +20,8 @@ NEAR_LIMIT: Final = 0.75
 
 Source: TypeAlias = tuple[str, int, int, str]
 """The origin of a group of counters, as (layer, VPC id, Subnet id, service name). The layer is "plane" for
-packet I/O, "stack" for a TCP/IP stack, "service", or "durations" for the histogram of an application. Members
-that do not apply are 0 or "".
+packet I/O, "stack" for a TCP/IP stack, "service", "durations" for the histogram of an application, or "busy"
+for the time that a VPC has taken. Members that do not apply are 0 or "".
 """
 Counters: TypeAlias = Mapping[Source, Counter[str]]
 
@@ -46,6 +46,16 @@ def sum_of(*counted: Counters) -> Counters:
         for source, events in each.items():
             total[source].update(events)
     return total
+
+
+def with_worker_name(counted: Counters, worker: str) -> Counters:
+    """Put a worker's name in place of the service's name in its counters of time. The daemon does that, so
+    that no worker can report time for another.
+    """
+    return {
+        (layer, vpc_id, subnet_id, worker if layer == "busy" else service): events
+        for (layer, vpc_id, subnet_id, service), events in counted.items()
+    }
 
 
 def family_to_json(family: Family) -> list[Any]:

@@ -13,6 +13,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     open_transports, child_processes   its connections and processes
     unscoped_sockets  watches the sockets of code that has no scope
     routing           decides whether bytes go to a Pod, to the node's network, or nowhere
+    rationed_upstream   makes an upstream server's data count towards the time of a VPC
     pod_connections   keeps a connection to a Pod from the code of other VPCs
     udp_ports         the UDP ports that a service chooses
     node_udp_sockets  their sockets in the node's network

@@ -34,7 +34,7 @@ from juneau.node.workers.daemon.worker_state import WorkerState
 from juneau.node.workers.messages import Sandbox, WorkerConfig
 from juneau.node.workers.pod_identities import PodIdentities
 from juneau.node.workers.settings import TMP_MIB, Shard, WorkerSettings, normalized
-from juneau.node.workers.worker_metrics import Counters, sum_of
+from juneau.node.workers.worker_metrics import Counters, sum_of, with_worker_name
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.load import BUILT_IN, ServicePackage
@@ -507,9 +507,9 @@ class Workers:
 
     async def counters(self) -> Counters:
         """Return the counters of all workers, also of processes that have exited."""
-        return sum_of(
-            *await asyncio.gather(*(worker.diagnostics.read_counters() for worker in self._workers))
-        )
+        names = [worker.name for worker in self._workers]
+        counted = await asyncio.gather(*(worker.diagnostics.read_counters() for worker in self._workers))
+        return sum_of(*map(with_worker_name, counted, names))
 
     def overflows(self) -> int:
         """Return how many packets the kernel has dropped at the workers' current TAPs, because they were not

@@ -373,6 +373,7 @@ class ServiceRunner:
         yield "plane", 0, 0, "", dict(self._counters)
         for vpc_id, stack in self.stacks:
             yield "stack", vpc_id, 0, "", stack.stack.counters.snapshot()
+            yield "busy", vpc_id, 0, "", {"us": stack.read_budget.busy_us}
         for labels, events in self.registry.metrics.snapshot().items():
             yield "service", *labels.tenant, labels.service, events
         for service, durations in list(request_durations_of(self.registry.metrics).items()):

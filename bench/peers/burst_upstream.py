@@ -1,0 +1,43 @@
+"""The upstream servers of `bench.bursts`. Argument: a PEM file with a certificate and its key.
+
+Each answers a connection with one burst: of lines, or of tiny WebSocket frames behind TLS.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import sys
+import threading
+
+from bench.load.burst_clients import LINES, TINY_FRAME, TINY_FRAMES, UPSTREAM_LINES
+
+_SWITCH = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
+
+
+def _send_lines(listener: socket.socket) -> None:
+    while True:
+        with listener.accept()[0] as connection:
+            connection.sendall(LINES)
+
+
+def _send_frames(listener: socket.socket, context: ssl.SSLContext) -> None:
+    while True:
+        with context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.recv(16_384)  # the request
+            connection.sendall(_SWITCH + TINY_FRAME * TINY_FRAMES)
+
+
+def main(pem: str) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem)
+    for_lines = socket.create_server(("", UPSTREAM_LINES))
+    for_frames = socket.create_server(("", 443))
+    print("ready", flush=True)
+
+    threading.Thread(target=_send_lines, args=(for_lines,), daemon=True).start()
+    _send_frames(for_frames, context)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
