@@ -62,4 +62,4 @@ def test_bursts_are_rationed_and_their_time_counts_for_the_vpc(tmp_path):
         text = scrape(worker.lab)
 
     # Each burst has taken 0.6 s. Only a short last portion may be untimed.
-    assert total(text, "worker_busy_seconds_total", worker="rows", vpc="shop") > 1.1
+    assert total(text, "worker_busy_seconds_total", worker=f"{tmp_path}/rows.py", vpc="shop") > 1.1

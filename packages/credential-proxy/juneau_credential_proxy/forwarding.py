@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -200,7 +200,7 @@ class Exchange:
 
         async def copy_from_client() -> None:
             try:
-                await _copy(self._client, self._server, lambda data: data)
+                await _copy(self._client, self._server, lambda data: (data,))
             except ConnectionFailed as failure:
                 if failure.connection is self._server:
                     return  # its last frames may still wait to be read
@@ -208,18 +208,25 @@ class Exchange:
 
         sending = asyncio.create_task(copy_from_client())
         try:
-            await _copy(self._server, self._client, FrameMasker(self._masks).feed)
+            await _copy(self._server, self._client, FrameMasker(self._masks).feed_in_parts)
         except InvalidFrame as error:
             raise Refusal(Reason.UPSTREAM, f"the server's WebSocket could hide the key: {error}") from None
         finally:
             await _cancel(sending)
 
 
-async def _copy(source: HttpConnection, target: HttpConnection, convert: Callable[[bytes], bytes]) -> None:
-    """Copy all that `source` sends after its HTTP header, until it closes."""
+async def _copy(
+    source: HttpConnection, target: HttpConnection, convert: Callable[[bytes], Iterable[bytes]]
+) -> None:
+    """Copy all that `source` sends after its HTTP header, until it closes. Other VPCs get a turn between the
+    parts that `convert` makes of one read.
+    """
     data = source.parser.trailing_data[0]
     while True:
-        target.send_bytes(convert(data))
+        for number, part in enumerate(convert(data)):
+            if number:
+                await source.wait_for_turn()
+            target.send_bytes(part)
         await target.flush()
         data = await source.read_bytes()
         if not data:

@@ -14,9 +14,10 @@ LARGEST_HEAD: Final = 32 * 1024
 END_OF_HEAD: Final = re.compile(b"\n\r?\n")
 BUFFER_BYTES: Final = 64 * 1024
 """The size of each buffer on a body's way. By default they hold 3 MiB for a client that does not read."""
-_LARGE_READ: Final = 8 * 1024
 _EVENTS_PER_TURN: Final = 32
-"""A body in chunks of one byte has thousands of events in one read."""
+"""A body in chunks of one byte has thousands of events in one read. A worker's rationing does not prevent
+such a read, because data piles up in the reader while we wait for the other connection.
+"""
 
 
 class ConnectionFailed(Exception):
@@ -50,7 +51,7 @@ class HttpConnection:
         """The status of the answer that was sent in the current call, without 100 Continue."""
         self._reader = reader
         self._writer = writer
-        self._wait_for_turn = wait_for_turn
+        self.wait_for_turn = wait_for_turn
         self._unsent: list[bytes] = []
         self._events = 0
         self._has_read_eof = False
@@ -88,12 +89,9 @@ class HttpConnection:
     async def read_bytes(self) -> bytes:
         """Return the next bytes without parsing them, or b"" at the end."""
         try:
-            data = await self._reader.read(self._read_size)
+            return await self._reader.read(self._read_size)
         except OSError:
             raise ConnectionFailed(self) from None
-        if len(data) >= _LARGE_READ:
-            await self._wait_for_turn()
-        return data
 
     async def fill_parser(self) -> None:
         data = await self.read_bytes()
@@ -141,7 +139,7 @@ class HttpConnection:
         """
         self._events += 1
         if self._events % _EVENTS_PER_TURN == 0:
-            await self._wait_for_turn()
+            await self.wait_for_turn()
         while (event := self.parsed_event()) is None:
             await flushing.flush()
             await self.fill_parser()

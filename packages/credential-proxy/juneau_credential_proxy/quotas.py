@@ -120,8 +120,8 @@ class VpcQuota:
                 del self._open_by_pod[pod_uid]
 
     async def wait_for_turn(self) -> None:
-        """Call this before each large piece of work. The VPC's connections then do one such piece in an
-        iteration of the event loop, so a hundred downloads delay another VPC no more than one does.
+        """Call this before a large piece of work on data that has waited, which a worker's rationing does not
+        see. The VPC's connections then do one such piece in an iteration of the event loop.
         """
         async with self._turn:
             await asyncio.sleep(0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from juneau_credential_proxy.masking import Mask, StreamMasker
@@ -15,6 +15,7 @@ _OPCODE: Final = 0x0F
 _CONTINUATION: Final = 0
 _XOR_MASKED: Final = 0x80
 _LENGTH_BYTES: Final = {126: 2, 127: 8}
+_FRAMES_PER_PART: Final = 32
 
 
 class InvalidFrame(ValueError):
@@ -38,11 +39,22 @@ class FrameMasker:
 
     def feed(self, piece: bytes) -> bytes:
         """Return the bytes to pass on to the client. Raises InvalidFrame."""
+        return b"".join(self.feed_in_parts(piece))
+
+    def feed_in_parts(self, piece: bytes) -> Iterator[bytes]:
+        """Yield the result of `feed` in parts, so that other tasks can run between thousands of frames."""
         data = self._incomplete_header + piece
         self._incomplete_header = b""
         output: list[bytes] = []
         position = 0
+        frames = 0
         while position < len(data):
+            if frames == _FRAMES_PER_PART:
+                yield b"".join(output)
+                output.clear()
+                frames = 0
+            frames += 1
+
             if not self._remaining:
                 header_size = 2 + _LENGTH_BYTES.get(data[position + 1], 0) if len(data) > position + 1 else 2
                 if len(data) < position + header_size:
@@ -54,7 +66,7 @@ class FrameMasker:
             payload = data[position : position + self._remaining]
             position += len(payload)
             output.append(self._continue_frame(payload))
-        return b"".join(output)
+        yield b"".join(output)
 
     def _begin_frame(self, header: bytes) -> bytes:
         flags = header[0]

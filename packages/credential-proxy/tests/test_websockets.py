@@ -7,6 +7,7 @@ from websockets.asyncio.client import connect
 from websockets.asyncio.server import serve
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
+from juneau_credential_proxy.websocket_masking import FrameMasker
 from rig import (
     HOST,
     IN_A_YEAR,
@@ -35,6 +36,8 @@ async def echo_server():
                     await connection.send(f"it is {key}")
                 elif message == "fragments":
                     await connection.send(["it is ", key[:5], key[5:], " s"])
+                elif message == "burst":
+                    await connection.send(list(f"{key} " * 20))  # a fragment for each letter
                 elif message == "close":
                     await connection.close(4000, key)
                 else:
@@ -138,3 +141,23 @@ def test_bytes_after_a_declined_upgrade_are_a_request_for_the_rules(world):
 
     assert b"HTTP/1.1 403" in world.run(attempt())
     assert len(world.server.heads) == 1
+
+
+def test_other_vpcs_can_run_between_the_tiny_frames_of_one_read(world, monkeypatch):
+    def begin_frame(masker, header):
+        # The list is cleared in the event loop's next iteration, in which each other VPC has its turn.
+        in_this_iteration.append(1)
+        counts.append(len(in_this_iteration))
+        asyncio.get_running_loop().call_soon(in_this_iteration.clear)
+        return original(masker, header)
+
+    async def receive():
+        async with open_socket() as connection:
+            await connection.send("burst")
+            return await connection.recv()
+
+    in_this_iteration, counts = [], []
+    original = FrameMasker._begin_frame
+    monkeypatch.setattr(FrameMasker, "_begin_frame", begin_frame)
+    assert world.run(receive()) == f"{STARS} " * 20
+    assert max(counts) <= 2 * 32  # the last part of one read, and the first part of the next
