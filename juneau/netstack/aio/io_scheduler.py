@@ -67,7 +67,7 @@ PAUSE: Final = 5 * MILLISECOND
 """After this long without work, a stack or a link counts as quiet."""
 QUIET_STEPS: Final = 10
 """The settles, or batches of packets, for which it stays quiet after a PAUSE: enough for one request on a new
-connection. See docs/decisions/0102-quiet-nodes.md.
+connection. See docs/decisions/0006-when-acks-leave.md.
 """
 
 
