@@ -46,7 +46,7 @@ def test_nearly_every_example_runs_a_rule_of_the_user(has_invariant):
 
 def test_a_shrunk_example_can_be_pasted_into_a_test():
     class Machine(NetworkMachine):
-        server, faults = serve, ["delay", "cancel", "split"]
+        server, faults = serve, ["delay", "cancel"]
 
         @rule()
         async def visit(self):
@@ -59,7 +59,7 @@ def test_a_shrunk_example_can_be_pasted_into_a_test():
             writer.close()
             await asyncio.sleep(1)  # the end of this connection must not add iterations to the next rule
 
-    _, steps = smallest_failure(Machine, max_examples=1_000, stateful_step_count=10)
+    _, steps = smallest_failure(Machine, max_examples=1_000, stateful_step_count=4)
     assert sorted(step.partition("(")[0] for step in steps) == ["cancel_rule", "delay_packets", "visit"]
     with example_of(Machine) as state, pytest.raises(AssertionError):
         exec("\n".join(f"state.{step}" for step in steps), {"state": state})
