@@ -143,11 +143,12 @@ async def test_the_advice_for_a_pod_with_a_fixed_address(cluster):
 
 async def test_the_advice_for_the_snat_address_of_a_node(cluster):
     await cluster.apply(node("n1", "192.0.2.1"), vpc("shop", PROVIDER % "a"), subnet("a", "shop"))
-    await install(cluster, late(5))
+    address = cluster.get(ServiceNATAttachment, "n1--shop").status.assigned_ip  # .4 if it was before `hello`
+    await install(cluster, late(int(address.removeprefix("10.80.0."))))
     assert advice(cluster) == "delete ServiceNATAttachment n1--shop"
 
     await cluster.delete(ServiceNATAttachment, "n1--shop")
-    assert_cured(cluster, "10.80.0.5")
+    assert_cured(cluster, address)
     assert cluster.state(ServiceNATAttachment, "n1--shop").status == "True"
 
 
