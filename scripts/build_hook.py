@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import os
 import platform
+import shlex
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -19,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from packaging.tags import sys_tags
 
 GROUP = "juneau"
 """mypyc puts all modules into one library, `juneau__mypyc`, and a stub for each beside its source."""
@@ -31,7 +34,10 @@ _BUILD_BPF = (
 
 class CompileHook(BuildHookInterface):
     def dependencies(self) -> list[str]:
-        return ["mypy>=2.4", "setuptools>=66"] if _compiles_stack() else []
+        if not _compiles_stack():
+            return []
+        # mypyc reads the types of what the compiled modules import, such as pydantic's models.
+        return ["mypy>=2.4", "setuptools>=66", *self.metadata.core.dependencies]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable":  # an editable install runs the sources, so nothing is compiled
@@ -40,10 +46,10 @@ class CompileHook(BuildHookInterface):
         build_data["force_include"].update(self._programs())
         if not _compiles_stack():
             return
-        self._needs_headers()
+        _require_compiler()
         built = _compiled(Path(self.root), self._modules(), Path(self._folder.name))
         build_data["pure_python"] = False
-        build_data["infer_tag"] = True
+        build_data["tag"] = _tag()
         build_data["force_include"].update(built)
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
@@ -75,11 +81,31 @@ class CompileHook(BuildHookInterface):
             raise FileNotFoundError(f"pyproject.toml leaves out what is not there: {', '.join(missing)}")
         return sorted(str(path.relative_to(root)) for path in found - left if path.stat().st_size)
 
-    @staticmethod
-    def _needs_headers() -> None:
-        header = Path(sysconfig.get_path("include"), "Python.h")
-        if not header.exists():
-            raise FileNotFoundError(f"no {header}: install python3-dev and gcc (scripts/setup compile)")
+
+def _require_compiler() -> None:
+    """Raise FileNotFoundError if the C compiler or Python's headers are missing, before mypyc's long run."""
+    remedy = "on Debian: apt install gcc python3-dev"
+    compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "gcc")[0]
+    if not shutil.which(compiler):
+        raise FileNotFoundError(f"compile the stack: the C compiler {compiler} is missing ({remedy})")
+
+    header = Path(sysconfig.get_path("include"), "Python.h")
+    if not header.exists():
+        raise FileNotFoundError(f"compile the stack: {header} is missing ({remedy})")
+
+
+def _tag() -> str:
+    """Return the tag of a compiled wheel, such as `cp311-cp311-manylinux_2_36_x86_64`.
+
+    PyPI refuses the platform `linux_x86_64`, which hatchling would choose. The compiled modules link only
+    to the C library, so they run wherever that is at least as new as on this machine (PEP 600).
+    """
+    tags = list(sys_tags())  # the most specific one first
+    portable = (tag for tag in tags if not tag.platform.startswith("linux_"))
+    best = next(portable)
+    if best.platform == "any":  # a Linux with neither glibc nor musl
+        best = tags[0]
+    return str(best)
 
 
 def _compiles_stack() -> bool:
@@ -91,11 +117,16 @@ def _compiled(root: Path, modules: list[str], folder: Path) -> dict[str, str]:
     from mypyc.build import mypycify
     from setuptools import Distribution
 
+    options = ["--config-file=pyproject.toml", f"--cache-dir={folder / 'mypy'}"]
+    # Only a type error in a compiled module stops the build. The other modules import libraries that may be
+    # missing here, or may have changed their annotations in a new version. `make check` checks those modules.
+    options.append("--follow-imports=silent")
+
     before = Path.cwd()
     os.chdir(root)  # mypyc derives module names from paths relative to the working directory
     try:
         extensions = mypycify(
-            ["--config-file=pyproject.toml", f"--cache-dir={folder / 'mypy'}", *modules],
+            [*options, *modules],
             opt_level="3",
             debug_level="0",
             target_dir=str(folder / "c"),

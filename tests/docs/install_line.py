@@ -28,7 +28,11 @@ def install(folder: Path, *pages: str) -> dict[str, str]:
     wanted = [name for page in pages for name in arguments_of_pip(block(page, "install", "sh"))]
     venv.create(folder, symlinks=True)
     site = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
-    for name in with_dependencies(wanted):
+    if "--no-deps" in wanted:
+        names = set(wanted) - {"--no-deps"}
+    else:
+        names = with_dependencies(wanted)
+    for name in names:
         _copy(metadata.distribution(name), site, folder / "bin")
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     others = [each for each in env["PATH"].split(":") if each != sysconfig.get_path("scripts")]

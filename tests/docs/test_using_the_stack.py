@@ -1,4 +1,4 @@
-"""docs/stack/library.md, followed in an empty folder."""
+"""docs/stack/library.md, followed in an empty folder, and with no package other than juneau."""
 
 from __future__ import annotations
 
@@ -29,6 +29,21 @@ def follow(name: str, folder: Path, env: dict[str, str]) -> tuple[str, str]:
     done = subprocess.run(["python", name], cwd=folder, env=env, capture_output=True, text=True, timeout=250)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout, shown
+
+
+def run_python(code: str, folder: Path, env: dict[str, str]) -> str:
+    done = subprocess.run(["python", "-c", code], cwd=folder, env=env, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_the_guide_installs_only_juneau(tmp_path: Path, env: dict[str, str]):
+    code = "from importlib.metadata import distributions; print(*(each.name for each in distributions()))"
+    assert run_python(code, tmp_path, env) == "juneau-net\n"
+
+
+def test_two_stacks_that_the_program_drives_connect(tmp_path: Path, env: dict[str, str]):
+    assert run_python(block(PAGE, "AsyncStack", "python"), tmp_path, env) == "b'hello world\\n'\n"
 
 
 def test_two_stacks_connect(tmp_path: Path, env: dict[str, str]):
