@@ -79,6 +79,12 @@ jobs:
           name: image
           path: dist/juneau-*.tar
           if-no-files-found: error
+      - name: Keep the manual's site for the release
+        if: inputs.target == 'docs' && github.ref_type == 'tag' && vars.PUBLISH_SITE == 'true'
+        uses: actions/upload-pages-artifact@v4
+        with:
+          path: build/docs
+          retention-days: 30  # the default is one day, after which a failed job `site` could not be repeated
       - name: Keep the files of the release
         if: startsWith(inputs.target, 'release ')
         uses: actions/upload-artifact@v6

@@ -164,6 +164,14 @@ def test_a_release_is_published_only_after_ci_and_both_whole_tiers():
     assert jobs["test-all"]["with"] == {"target": "test-all"}
 
 
+@pytest.mark.parametrize(("job", "switch"), [("pypi", "PUBLISH_TO_PYPI"), ("site", "PUBLISH_SITE")])
+def test_wheels_and_site_are_published_last_and_only_if_the_owner_has_turned_that_on(job: str, switch: str):
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yaml").read_text())["jobs"]
+    assert jobs[job]["if"] == f"vars.{switch} == 'true'"
+    assert jobs[job]["needs"] == "publish"
+    assert f"`{switch}`" in (ROOT / "docs/design/maintaining.md").read_text()
+
+
 def test_every_supported_python_is_tested_nightly():
     versions = subprocess.check_output([ROOT / "scripts/pythons"], text=True).split()
     assert [each for each in matrix("nightly") if each.startswith("test-python-")] == [
