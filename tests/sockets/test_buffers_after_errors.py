@@ -12,7 +12,7 @@ import ssl
 import pytest
 
 from juneau.testing.network import Network
-from tests.sockets.test_scoped_socket import run, says_hello
+from tests.sockets.accepted_socket import run, says_hello
 
 LARGE = 32 << 20  # more than the buffers of a connection take
 SENDING = {

@@ -5,48 +5,15 @@ import errno
 import socket
 import ssl
 import struct
-from contextlib import closing
 
 import pytest
 
-from juneau.services import VirtualService
 from juneau.services.hosting.open_servers import OpenServers
 from juneau.services.hosting.process import prepare
 from juneau.sockets import scoped_socket
-from juneau.testing.services import ServiceNetwork
+from tests.sockets.accepted_socket import run, says_hello
 
 HUGE = bytes(8 << 20)
-
-
-def run(use, client):
-    """Return `await use(sock)` for a socket that a service has accepted, after `client(reader, writer)`."""
-
-    class Accepting(VirtualService):
-        name = "accepting"
-
-        async def serve(self, vpc):
-            with socket.create_server(("", 7)) as listener:
-                listener.setblocking(False)
-                sock, _ = await asyncio.get_running_loop().sock_accept(listener)
-                await asyncio.sleep(1)
-                with sock:
-                    results.append(await use(sock))
-                await asyncio.Event().wait()
-
-    async def in_pod():
-        reader, writer = await asyncio.open_connection("accepting", 7)
-        with closing(writer):
-            results.append(await client(reader, writer))
-            await asyncio.sleep(2)
-
-    results = []
-    with ServiceNetwork(Accepting) as net:
-        net.run(in_pod(), on=net.pod("blue"))
-    return [result for result in results if result is not None]
-
-
-async def says_hello(reader, writer):
-    writer.write(b"hello")
 
 
 async def reads_all(reader, writer):

@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, precondition, run_state_machine_as_test
 
 from juneau.testing.fuzz import FuzzError, NetworkMachine, initialize, invariant, rule
 from tests.testing.fuzz.models import example_of, smallest_failure
-from tests.testing.fuzz.test_network_machine import SERVERS, Shout, serve, shout, shouting
+from tests.testing.fuzz.shouting import SERVERS, Shout, serve, shout, shouting
 
 pytestmark = pytest.mark.slow
 ALL_NETWORK_FAULTS = "split", "loss", "delay", "pause", "reset", "outage"
