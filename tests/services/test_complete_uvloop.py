@@ -249,3 +249,18 @@ def test_a_write_after_write_eof_is_still_a_mistake(run):
 
     with prepare(None, hides_arguments=False, patches_sockets=False):
         run(main())
+
+
+def test_a_reset_right_behind_data_is_no_eof(run):
+    """uvloop before 0.23 reports an EOF here, so a service would take a part of the data for the whole."""
+
+    async def main():
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            reader, writer = await asyncio.open_connection(*listener.getsockname())
+            with listener.accept()[0] as server:
+                server.sendall(b"a part")
+                server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with closing(writer), pytest.raises(ConnectionResetError):
+            await reader.read()
+
+    run(main())
