@@ -774,3 +774,21 @@ def test_a_service_has_its_own_secret_path_and_its_own_vpc_in_the_log(caplog):
     with ServiceNetwork(Shop) as net:
         assert net.run(ask("shop"), on=net.pod("blue")) == b"/etc/shop/key"
     assert [record.juneau_vpc for record in caplog.records] == ["mine"]
+
+
+@right_since("0.12.0", Reason.RESTORED_BEHAVIOUR, AttributeError)
+def test_a_handler_logs_through_a_logger_whose_name_is_no_text():
+    output = io.StringIO()
+    log = logging.Logger(logging.INFO)
+    log.addHandler(logging.StreamHandler(output))
+
+    class Shop(VpcService):
+        tcp_ports = (7000,)
+
+        async def handle_tcp(self, reader, writer):
+            log.warning("a client")
+            writer.write(b"ok")
+
+    with ServiceNetwork(Shop) as net:
+        assert net.run(ask("shop"), on=net.pod("blue")) == b"ok"
+    assert output.getvalue() == "a client\n"

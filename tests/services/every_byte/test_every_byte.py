@@ -27,7 +27,7 @@ from tests.services.proxy.proxy_network import add_cluster_addresses
 
 pytestmark = pytest.mark.slow
 
-WAYS_WITHOUT_HTTP = ("streams", "relay", "HTTP proxy's tunnel")
+WAYS_WITHOUT_HTTP = ("streams", "own reader", "relay", "HTTP proxy's tunnel")
 WAYS = (*WAYS_WITHOUT_HTTP, "HTTP proxy", "credential proxy", "web application")
 SERVICES = ("forwarding", "proxy", "credential-proxy")
 SETTINGS = CREDENTIAL_PROXY_SETTINGS | {"proxy": {"enabled": True, "allow": [UPSTREAM], "idleSeconds": 600}}
@@ -203,6 +203,7 @@ KNOWN_LOSSES = {
         for is_upload in (False, True)
         for size in (2_000_000, 5_000_000)
     ],
+    "a reused buffer": [Transfer("own reader", is_upload=True, size=100_000)],
 }
 
 
