@@ -81,12 +81,14 @@ def compile_grants(
         for peers, ports, port_names in (yield from policy.body.rules(direction)):
             if direction is Direction.EGRESS:
                 # The number can differ for each peer, so the name becomes part of the peer's selector.
+                # ALL_PORTS is only a placeholder: such a selector grants the numbers that each Pod has.
                 work.spend(_NAME_COST * len(peers) * len(port_names))
                 for name in port_names:
                     for peer in peers:
                         ports_by_peer[selector_with_named_port(peer, name)].add(ALL_PORTS)
-                        yield
+                        yield  # let other work run
             elif any(name in own_named_ports for name in port_names):
+                # For ingress, the names stand for this Pod's own numbers, so add those to the rule's ports.
                 named_ranges = [packed for name in port_names for packed in own_named_ports.get(name, ())]
                 work.spend(len(named_ranges) + len(ports.packed))
                 ports = yield from make_port_set([*ports.packed, *named_ranges])
@@ -122,9 +124,10 @@ def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Bu
         for first, last in block.ranges():
             for start, length in split_into_prefixes(first, last, 32):
                 key = start << 8 | length
-                if first_ports.setdefault(key, ports) is not ports:
+                ports_of_first_block = first_ports.setdefault(key, ports)
+                if ports_of_first_block is not ports:
                     further_ports[key].add(ports)
-            yield
+            yield  # let other work run
 
     # Only the longest match counts, so each prefix also needs the ports of the prefix that contains it.
     # In sorted order, a prefix comes before those that it contains.
@@ -156,5 +159,6 @@ def compile_addresses(blocks: Mapping[Block, PortSet], work: Budget, entries: Bu
         last = first + (1 << (32 - length)) - 1
         enclosing.append((last, ports))
 
+    # The id is a hash of the content, so the caller can tell whether the maps must be written again.
     grants_id = content_id(hash_input.tobytes()) if prefixes else 0
     return AddressGrants(prefixes, tuple(port_sets.values()), entries_before - entries.left, grants_id)

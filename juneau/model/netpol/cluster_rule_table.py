@@ -93,10 +93,12 @@ class PrefixRules:
     def rules_containing(self, value: int, length: int = 32) -> int:
         """Return the bit set of the rules that list a prefix which contains the prefix `value`/`length`."""
         rules = 0
+        # A prefix can contain only prefixes of the same or a greater length. For each listed length, exactly
+        # one prefix contains the given one, so look that up.
         for listed_length in self._lengths:
             if listed_length <= length:
                 host_bits = 32 - listed_length
-                prefix_start = value >> host_bits << host_bits
+                prefix_start = value >> host_bits << host_bits  # clears the host bits
                 rules |= self.listed.get((prefix_start, listed_length), 0)
         return rules
 
@@ -124,15 +126,21 @@ class _SelectionRules:
             self._by_label[label][selection] = self._by_label[label].get(selection, 0) | rules
 
     def rules_selecting(self, namespace_labels: Labels, pod_labels: Labels, assumed: int) -> int:
-        """Return the bit set of the rules that select a Pod. Labels are None if they are unknown. A selector
-        that depends on unknown labels matches only in the rules `assumed`.
+        """Return the rules that select a Pod, as an integer with one bit for each rule.
+
+        Labels are None if they are unknown. If a selector depends on unknown labels, we cannot tell whether
+        it matches. It then counts as matching for the rules whose bits are set in `assumed`, and for no
+        others.
         """
-        # If the namespace's labels are unknown, any selection may match.
+        # Selections are indexed by a label that the namespace must have, or by None if they require no label.
+        # If the namespace's labels are unknown, any selection may match, so all are tried.
         index_keys = self._by_label if namespace_labels is None else (None, *namespace_labels.items())
 
         selecting_rules = 0
         for label in index_keys:
             for selection, rules in self._by_label.get(label, {}).items():
+                # A mask has all bits set if the selector matches, none if it does not, and those of `assumed`
+                # if that is unknown. A rule selects the Pod only if both selectors match.
                 namespace_mask = _match_mask(selection.namespaces, namespace_labels, assumed)
                 pod_mask = _match_mask(selection.pods, pod_labels, assumed)
                 selecting_rules |= rules & namespace_mask & pod_mask
@@ -141,6 +149,9 @@ class _SelectionRules:
 
 class RuleTable:
     def __init__(self, policies: Iterable[ClusterPolicy] = ()) -> None:
+        """Give each rule of the policies a slot, in the order of evaluation, and index the rules by what they
+        match. A set of rules is an integer with one bit for each slot.
+        """
         ordered = sorted(policies, key=lambda policy: (policy.tier, policy.priority, policy.name))
         self.generation = content_id(repr([policy.id for policy in ordered]))
         self.rules: dict[int, ClusterRule] = {}
@@ -150,10 +161,12 @@ class RuleTable:
         self.over_quota: set[str] = set()
         """The names of the policies with rules that do not fit into the table."""
         self.named_port_denials = 0
+        """The set of the Deny rules that have a named port."""
         self._denials = 0
         self._with_domain_names = 0
         self._admin_passes = 0
         self._without_subject = 0
+        """The set of the Pass rules whose policy has a subject or tier that juneau does not support."""
         self._subjects = _SelectionRules()
         self._peers = _SelectionRules()
         self._nodes: defaultdict[Selector, int] = defaultdict(int)
@@ -176,22 +189,25 @@ class RuleTable:
         """
 
     def rules_of_pod(self, namespace_labels: Labels, pod: PolicyPod | None) -> PodRules:
-        """Return the rules that match a Pod whose namespace has the labels `namespace_labels`. None stands
-        for an unknown value.
+        """Return the rules that match a Pod, as their subject, as their peer, or by a named port. Each set of
+        rules is an integer with one bit for each rule. `namespace_labels` and `pod` are None if they are
+        unknown.
         """
         pod_labels = pod.labels if pod else None
+        # Translate the port names that rules use into this Pod's protocols and numbers.
         rules_by_port: dict[tuple[int, int], int] = {}
         for (protocol, name), port in pod.ports if pod else ():
             if name in self._port_names:
                 rules_by_port[protocol, port] = (
                     rules_by_port.get((protocol, port), 0) | self._port_names[name]
                 )
+        # A Pod with more named ports than the limit is treated like one whose ports have not arrived yet.
         are_ports_known = pod_labels is not None and len(rules_by_port) <= POD_NAMED_PORTS
 
         as_subject, maybe_subject = self._rules_selecting(self._subjects, namespace_labels, pod_labels)
         as_peer, maybe_peer = self._rules_selecting(self._peers, namespace_labels, pod_labels)
-        # A Pass rule whose subject is unknown selects no Pod for certain. In the Admin tier, it may select
-        # any.
+        # If juneau does not support the subject of a policy, its Pass rules select no Pod for certain, so
+        # their bits are cleared. Those of the Admin tier may select any Pod.
         return PodRules(
             as_subject=as_subject & ~self._without_subject,
             as_peer=as_peer,
@@ -203,15 +219,20 @@ class RuleTable:
     def _rules_selecting(
         self, rules: _SelectionRules, namespace_labels: Labels, pod_labels: Labels
     ) -> tuple[int, int]:
-        """Return two bit sets: those of `rules` that match a Pod, and the Admin Pass rules that may match it
-        too. Labels are None if they are unknown.
+        """Return which of `rules` select a Pod for certain, and which Admin Pass rules only may select it.
+        Each result is an integer with one bit for each rule. Labels are None if they are unknown.
+
+        The results are separate because a Pass rule that only may match must fail closed both ways: it
+        overrides a later Accept rule, but does not skip a later Deny rule.
         """
-        # To fail closed, a Deny rule matches if it depends on unknown labels.
+        # To fail closed, a Deny rule counts as certain if its selector depends on unknown labels.
         matching = rules.rules_selecting(namespace_labels, pod_labels, assumed=self._denials)
         if namespace_labels is not None and pod_labels is not None:
-            return matching, 0
+            return matching, 0  # all labels are known, so no rule is in doubt
+        # Search again, but now assume a match for the Admin Pass rules, instead of for the Deny rules.
         possible = rules.rules_selecting(namespace_labels, pod_labels, assumed=self._admin_passes)
-        return matching, possible & ~matching
+        only_possible = possible & ~matching
+        return matching, only_possible
 
     def rules_of_node(self, labels: Labels) -> PodRules:
         """Return the rules that have a node with these labels as their peer.
@@ -222,9 +243,12 @@ class RuleTable:
         matching = 0
         possible = 0
         for selector, rules in self._nodes.items():
-            matching |= rules & _match_mask(selector, labels, self._denials)
-            possible |= rules & _match_mask(selector, labels, self._admin_passes)
-        return PodRules(as_peer=matching, maybe_peer=possible & ~matching)
+            # A set of rules has one bit for each rule. The mask keeps all of `rules` if the selector matches,
+            # none if it does not, and those in `assumed` if that depends on unknown labels.
+            matching |= rules & _match_mask(selector, labels, assumed=self._denials)
+            possible |= rules & _match_mask(selector, labels, assumed=self._admin_passes)
+        only_possible = possible & ~matching
+        return PodRules(as_peer=matching, maybe_peer=only_possible)
 
     def domain_name_slots(self, subject: PodRules, limit: int = POD_NAME_RULES) -> list[int]:
         """Return the slots of the first `limit` rules with `domainNames` that select a Pod. `subject` has the
@@ -235,9 +259,13 @@ class RuleTable:
     def matching_rules(
         self, subject: PodRules, peer: PodRules, address: IPv4Address, protocol: int, port: int
     ) -> int:
-        """Return the set of rules, of both directions, that match a connection with a peer at `address`."""
+        """Return the rules, of both directions, that match a connection with a peer at `address`.
+
+        A set of rules is an integer with one bit for each rule, and a lower bit is evaluated earlier. A rule
+        matches if it is in the sets of the subject, of the port, and of the peer or its address.
+        """
         network_rules = self.networks.rules_containing(int(address))
-        ingress_rules = (1 << DIRECTION_RULES) - 1
+        ingress_rules = (1 << DIRECTION_RULES) - 1  # the ingress rules have the low bits
         egress_rules = ~ingress_rules
 
         # A named port is resolved in the destination: the subject for ingress, and the peer for egress.
@@ -245,7 +273,7 @@ class RuleTable:
         directions = (subject.by_port, ingress_rules), (peer.by_port, egress_rules)
         for rules_by_named_port, direction_rules in directions:
             port_rules = self.ports.rules_containing(port_number(protocol, port))
-            if port:
+            if port:  # port 0 cannot have a name
                 if rules_by_named_port is None:
                     port_rules |= self.named_port_denials  # the port may have any name, so fail closed
                 else:
@@ -253,8 +281,11 @@ class RuleTable:
             certain = direction_rules & subject.as_subject & port_rules & (peer.as_peer | network_rules)
             matching |= certain
 
-            # A Pass rule that only may match can override an Accept, but never a Deny.
-            if certain and self.rules[next(_slots_of(certain))].action is Action.ACCEPT:
+            # A Pass rule that only may match can override an Accept, but never a Deny. So such rules are
+            # added only if the first certain rule accepts.
+            first_rule = self.rules[next(_slots_of(certain))] if certain else None
+            if first_rule is not None and first_rule.action is Action.ACCEPT:
+                # A port is in doubt if its name is unknown, and always for SCTP: BPF does not read those.
                 if rules_by_named_port is None or protocol == SCTP:
                     port_rules |= self.ports.rules_containing(unknown_port(protocol)) & self._admin_passes
                 subject_rules = subject.including_uncertain.as_subject
@@ -268,7 +299,8 @@ class RuleTable:
         """
         for slot in _slots_of(matching):
             if slot in _SLOTS[direction, tier]:
-                # Only the tier's first matching rule counts.
+                # Only the tier's first matching rule counts. If that is a Pass rule, it skips the rest of the
+                # tier.
                 rule = self.rules[slot]
                 return None if rule.action is Action.PASS else rule
         return None
@@ -296,7 +328,7 @@ class RuleTable:
                 listed_prefixes = len(self.networks.listed) + len(self.ports.listed)
                 new_prefixes = len(rule.networks) + len(rule.ports)
                 if slot == last_slot or listed_prefixes + new_prefixes > PREFIXES:
-                    slot = last_slot
+                    slot = last_slot  # the later rules overflow too, even if they would fit
                     self.over_quota.add(policy.name)
                     self._add_rule(last_slot, policy.subject, overflow_rule)
                 else:
@@ -324,7 +356,8 @@ class RuleTable:
             self._denials |= bit
             if rule.port_names:
                 self.named_port_denials |= bit
-        elif rule.action is Action.PASS:  # in the Baseline tier, it allows like Accept
+        elif rule.action is Action.PASS:
+            # No tier follows the Baseline tier, so a Pass rule there allows like an Accept rule.
             if slot in _SLOTS[rule.direction, Tier.ADMIN]:
                 self._admin_passes |= bit
             if rule.has_unknown_subject:
@@ -337,9 +370,10 @@ def cached_rule_table(*policies: ClusterPolicy) -> RuleTable:
 
 
 def _match_mask(selector: Selector, labels: Labels, assumed: int) -> int:
-    """Return the set of rules in which a selector would match these labels: all (-1) or none (0).
+    """Return a mask for a set of rules that use `selector`, where a set has one bit for each rule. The mask
+    has all bits set (-1) if the selector matches the labels, and none (0) if it does not.
 
-    If the labels are unknown and the selector depends on them, return `assumed`.
+    If the labels are unknown (None) and the selector depends on them, return the set of rules `assumed`.
     """
     if selector.matches(labels):
         return -1
@@ -347,7 +381,9 @@ def _match_mask(selector: Selector, labels: Labels, assumed: int) -> int:
 
 
 def _slots_of(rules: int) -> Iterator[int]:
-    """Yield the slot of each rule in a set, the lowest first."""
+    """Yield the positions of the bits that are set in `rules`, the lowest first. Each is the slot
+    of a rule.
+    """
     while rules:
         lowest_bit = rules & -rules
         yield lowest_bit.bit_length() - 1

@@ -102,6 +102,7 @@ class ClassGrants:
         """Return the ports that the part's rule set allows for the part's class, or None if it allows
         none.
         """
+        # `part.remote` names a group of Pods in another Vpc, and is None for the Vpc's own Pods.
         group_grants = self._groups.get(part.remote or self._own_group)
         if group_grants is None:
             return None
@@ -110,6 +111,7 @@ class ClassGrants:
 
     def class_id_of(self, part: PolicyPart) -> int:
         """Return the id of the class of the peer Pod that `part` names, or 0 if that Pod has no class."""
+        # `part.remote` names a group of Pods in another Vpc, and is None for the Vpc's own Pods.
         group_grants = self._groups.get(part.remote or self._own_group)
         if group_grants is None:
             return 0
@@ -150,13 +152,16 @@ class ClassGrants:
         peers = "Pods of other Vpcs" if remote else "Pods"
         vpc_quota_prefix = f"with the other policies in Vpc {self._vpc}, more than"
         for group_grants in self._groups.values():
-            if bool(group_grants.remote) != remote:
+            is_of_other_vpc = group_grants.remote is not None
+            if is_of_other_vpc != remote:
                 continue
             account = group_grants.group, rule_set.namespace
             if group_grants.classes.is_over_quota:
                 return f"{vpc_quota_prefix} {COMPARISONS} comparisons of selectors with {peers}"
+            # The namespace alone needs more entries for this group than its own quota allows.
             if account in self._too_large:
                 return f"{TOO_MANY_ENTRIES} for {peers}" if remote else TOO_MANY_ENTRIES
+            # The namespace is within its own quota, but is one of the largest in a Vpc that is over quota.
             if account in self._denied:
                 max_entries = REMOTE_ENTRIES if remote else VPC_ENTRIES
                 return f"{vpc_quota_prefix} {max_entries} map entries for {peers}"
@@ -182,10 +187,12 @@ class ClassGrants:
         self._changed_sets.add(rule_set)
         for selector_id, (selector, _) in grants_by_selector.items():
             self.users_by_selector.setdefault(selector_id, set()).add(rule_set)
+            # A selector stays in the index for a while after its last user has left. Only one that is not
+            # there must be matched against all Pods.
             if selector_id not in self._selectors.by_id:
                 self._selectors.add(selector)
                 self._new_selectors.append(selector)
-            yield
+            yield  # let other work run
 
     def unregister(self, rule_set: RuleSet) -> Steps[None]:
         """Unregister the selectors that a rule set uses. The caller must then empty or replace its grants."""
@@ -193,8 +200,8 @@ class ClassGrants:
         for selector_id in rule_set.grants.pods:
             self.users_by_selector[selector_id].remove(rule_set)
             if not self.users_by_selector[selector_id]:
-                del self.users_by_selector[selector_id]
-            yield
+                del self.users_by_selector[selector_id]  # `classify` drops it from the index later
+            yield  # let other work run
 
     def on_namespace_relabelled(
         self, namespace: str, old_labels: Mapping[str, str] | None, new_labels: Mapping[str, str] | None
@@ -207,7 +214,7 @@ class ClassGrants:
         if not affected_classes:
             return False  # no group has a Pod in that namespace
 
-        # "" has the selectors that choose namespaces by their labels.
+        # Only the selectors that choose namespaces by their labels are affected. Their index key is "".
         for selector in self._selectors.by_namespace.get("", ()):
             matched_before = selector.covers_namespace(namespace, old_labels)
             matches_now = selector.covers_namespace(namespace, new_labels)
@@ -215,7 +222,7 @@ class ClassGrants:
                 for classes in affected_classes:
                     classes.outdated |= classes.peers.namespaces[namespace]
                 return True
-            yield
+            yield  # let other work run
         return False
 
     def set_groups(self, groups: Mapping[PeerGroup, PeerIndex], changes: PolicyChanges) -> Steps[None]:
@@ -227,11 +234,12 @@ class ClassGrants:
             del group_grants.classes.peers.watchers[self._vpc]  # stop hearing of its Pods' changes
             for part in self._parts_of_group(group_grants):
                 changes.add(part)
-                yield
+                yield  # let other work run
             for rule_set in list(group_grants.entry_counts):
                 self._set_entry_count(group_grants, rule_set, 0)  # frees its part of the quotas
 
         for new_group in groups.keys() - self._groups.keys():
+            # A watcher is told which Pods of the group have changed, so that it classifies them again.
             classes = PeerClasses(groups[new_group], self._labels_of)
             groups[new_group].watchers[self._vpc] = classes
             self._groups[new_group] = _GroupGrants(new_group, classes, is_own=new_group == self._own_group)
@@ -243,7 +251,8 @@ class ClassGrants:
         With `retry_over_quota`, groups that were over quota are classified again. With `drop_unused`, the
         selectors that no rule set uses are dropped first.
         """
-        # Unused selectors usually stay, because dropping one makes us classify every Pod again.
+        # Unused selectors usually stay, because dropping one makes us classify every Pod again. They are
+        # dropped anyway if they exceed the quota of selectors, or if no selector is in use.
         unused_count = len(self._selectors.by_id) - len(self.users_by_selector)
         has_too_many_unused = unused_count > VPC_SELECTORS or not self.users_by_selector
         if unused_count and (drop_unused or has_too_many_unused):
@@ -272,12 +281,14 @@ class ClassGrants:
             # A class that has appeared or disappeared changes what the users of its selectors need.
             for selector_id in group_grants.classes.changes.selectors:
                 group_grants.outdated.update(self.users_by_selector.get(selector_id, ()))
-                yield
+                yield  # let other work run
+            # Count again for those users, and for the rule sets that have changed themselves.
             for rule_set in group_grants.outdated | self._changed_sets:
                 entry_count = yield from _count_entries(rule_set, group_grants.classes)
                 self._set_entry_count(group_grants, rule_set, entry_count)
                 yield
 
+        # Entries for ipBlocks share a quota with those for the Vpc's own Pods, so check that quota again.
         self._outdated_accounts.update((self._own_group, namespace) for namespace in namespaces)
         return (yield from self._update_denied_accounts(address_entries))
 
@@ -302,9 +313,10 @@ class ClassGrants:
                 yield from self._update_grants(group_grants, rule_set, only_classes, unions, changes)
             group_grants.outdated = set()
 
+            # The map entry that gives a Pod its class must be written for each Pod whose class has changed.
             for peer_key in class_changes.peer_keys:
                 changes.add(PolicyPart(Layer.CLASS, self._vpc, (peer_key,), group_grants.remote))
-                yield
+                yield  # let other work run
 
         self._changed_sets = set()
         self._toggled_accounts = set()
@@ -326,7 +338,7 @@ class ClassGrants:
         self._new_selectors = []
         for selector_id in self.users_by_selector:
             self._selectors.add(old_selectors[selector_id])
-            yield
+            yield  # let other work run
 
         # The selectors define the classes, so every Pod must be classified again.
         for group_grants in self._groups.values():
@@ -360,6 +372,8 @@ class ClassGrants:
             for group, grants in self._groups.items()
             if group not in over_quota
         }
+        # The Vpc's own Pods have a quota to themselves. The groups that remain after `pop` share the other,
+        # and the largest of them are over quota until the rest fit.
         if match_counts.pop(self._own_group, 0) > COMPARISONS:
             over_quota.add(self._own_group)
         over_quota |= largest_beyond(match_counts, COMPARISONS)
@@ -372,10 +386,11 @@ class ClassGrants:
         """Record how many map entries a rule set needs for one group, and update its namespace's total."""
         difference = entry_count - group_grants.entry_counts.pop(rule_set, 0)
         if difference:
+            # Quotas are checked for each pair of a group and a namespace, which is called an account.
             account = group_grants.group, rule_set.namespace
             self._needed_entries[account] += difference
             self._outdated_accounts.add(account)
-        if entry_count:
+        if entry_count:  # a count of 0 is not stored, so that a dropped rule set leaves nothing behind
             group_grants.entry_counts[rule_set] = entry_count
 
     def _update_denied_accounts(self, address_entries: Mapping[str, int]) -> Steps[bool]:
@@ -395,6 +410,8 @@ class ClassGrants:
             entries_by_account = self._own_entries if is_own else self._remote_entries
             ip_block_entries = address_entries.get(namespace, 0) if is_own else 0
 
+            # Forget the earlier result. An account then needs nothing, or is too large by itself, or counts
+            # towards the quota of the Vpc.
             entries_by_account.pop(account, None)
             self._too_large.discard(account)
             if not self._needed_entries[account]:
@@ -403,13 +420,14 @@ class ClassGrants:
                 self._too_large.add(account)
             else:
                 entries_by_account[account] = self._needed_entries[account]
-            yield
+            yield  # let other work run
 
         # If the other accounts together exceed a quota of the Vpc, the largest are denied.
         denied_before = self._denied
         self._denied = self._too_large | largest_beyond(self._own_entries, VPC_ENTRIES)
         self._denied |= largest_beyond(self._remote_entries, REMOTE_ENTRIES)
-        self._toggled_accounts |= denied_before ^ self._denied
+        newly_denied_or_allowed = denied_before ^ self._denied
+        self._toggled_accounts |= newly_denied_or_allowed
         return bool(self._denied - denied_before)
 
     def _update_grants(
@@ -420,8 +438,9 @@ class ClassGrants:
         unions: UnionCache,
         changes: PolicyChanges,
     ) -> Steps[None]:
-        """Update what a rule set grants to the classes in `only_classes`, or to all classes if that is
-        None.
+        """Update the ports that a rule set allows for the classes in `only_classes`, or for all classes if
+        that is None. A class stands for the Pods that the same selectors match. Add each grant that has
+        changed to `changes`. `unions` caches the unions of port sets.
         """
         grants_by_selector = rule_set.grants.pods
         classes_by_selector = group_grants.classes.by_selector
@@ -442,7 +461,7 @@ class ClassGrants:
                         pack_port_range(port_name.protocol, number, number) for number in classes[class_id]
                     )
                 port_sets_by_class[class_id].add(ports)
-                yield
+                yield  # let other work run
             yield
 
         # Revoke what is no longer allowed. Classes that were not recomputed keep their grants.
@@ -472,8 +491,10 @@ def _count_entries(rule_set: RuleSet, classes: PeerClasses) -> Steps[int]:
     for selector_id in grants_by_selector.keys() & classes.by_selector.keys():
         selector, ports = grants_by_selector[selector_id]
         if selector.port:
-            entry_count += classes.named_port_counts[selector_id]  # one for each number that the name has
+            # A named port needs one entry for each number that the name has in each class.
+            entry_count += classes.named_port_counts[selector_id]
         else:
+            # Each class that the selector matches needs one entry for each prefix of the ports.
             entry_count += len(classes.by_selector[selector_id]) * ports.entries
-        yield
+        yield  # let other work run
     return entry_count

@@ -76,6 +76,7 @@ class PeerIndex:
 
     def put(self, peer_key: int, pod: PolicyPod | None) -> None:
         """Add or replace the Pod with this peer key, and update the indexes. None removes the Pod."""
+        # The index by label is None until a search first needs it, and is kept up to date from then on.
         old_pod = self.members.pop(peer_key, None)
         if old_pod:
             _remove_from_index(self.namespaces, old_pod.namespace, peer_key)
@@ -98,11 +99,11 @@ class PeerIndex:
         if not in_requirements:
             return None
 
-        if self._by_label is None:
+        if self._by_label is None:  # the index is built when a search first needs it
             new_index: dict[tuple[str, str, str], set[int]] = {}
             for peer_key, pod in self.members.items():
                 _add_to_label_index(new_index, peer_key, pod)
-                yield
+                yield  # let other work run
             self._by_label = new_index
 
         # A Pod must meet every requirement, so the requirement with the fewest Pods gives the best
@@ -185,6 +186,7 @@ class PeerClasses:
     def example_pod(self, class_id: int) -> PolicyPod | None:
         """Return any Pod of the class, or None if there is no such class."""
         peer_class = self._classes.get(class_id)
+        # A class exists only while it has Pods, so `peer_keys` is never empty.
         return self.peers.members.get(next(iter(peer_class.peer_keys))) if peer_class else None
 
     def update(
@@ -201,18 +203,22 @@ class PeerClasses:
         # Comparing Pod by Pod cannot use the index of labels, so with many Pods it could exceed the budget.
         has_many_changed_pods = 2 * len(outdated) * selectors.cost > work.left
         if self.needs_full_update or has_many_changed_pods:
+            # Start afresh, and match all selectors against all Pods.
             self.needs_full_update = False
             self.is_over_quota = False
             matches_by_peer = yield from self._match_selectors(selectors.by_id.values(), work)
-            outdated = set(self.class_ids)
+            outdated = set(self.class_ids)  # a Pod that no selector matches any more must lose its class
         else:
+            # Match only the new selectors against all Pods, and all selectors against the changed Pods.
             matches_by_peer = yield from self._match_selectors(new_selectors, work)
             for peer_key, matches in matches_by_peer.items():
                 matches.extend(self._matches_of(peer_key))  # the earlier selectors still match
-                yield
+                yield  # let other work run
             for peer_key in outdated:
                 matches_by_peer[peer_key] = yield from self._match_peer(peer_key, selectors, work)
 
+        # The selectors that match a Pod define its class. They are sorted, so that their order does not
+        # matter.
         class_id_cache: dict[_Matches, int] = {}
         for peer_key in outdated.union(matches_by_peer):
             sorted_matches = tuple(sorted(matches_by_peer.get(peer_key, ())))
@@ -230,7 +236,11 @@ class PeerClasses:
     def _match_selectors(
         self, selectors: Collection[PeerSelector], work: Budget
     ) -> Steps[dict[int, list[_Match]]]:
-        """Return which of `selectors` match each Pod, by peer key. Charge the comparisons to `work`."""
+        """Return which of `selectors` match each Pod, by peer key. Charge the comparisons to `work`.
+
+        Each match has the selector's id, and the Pod's numbers for the selector's named port, or
+        NO_NAMED_PORT.
+        """
         matches_by_peer: defaultdict[int, list[_Match]] = defaultdict(list)
         namespace_cache: dict[Selector, list[set[int]]] = {}
         matching_port_numbers: Callable[[PolicyPod], tuple[int, ...]]
@@ -239,23 +249,25 @@ class PeerClasses:
             candidates = yield from self.peers.find_candidates(selector)
             matching_port_numbers = partial(self._matching_port_numbers, selector)
             if candidates is None:
-                # No label narrows the search, so try all Pods in the selector's namespaces.
+                # No label narrows the search, so try all Pods in the selector's namespaces. Their namespace
+                # is then known to match, so the check of each Pod can leave it out.
                 candidates = yield from self._peers_in_covered_namespaces(selector, namespace_cache, work)
                 matching_port_numbers = selector.matching_port_numbers
 
             work.spend(selector.cost * sum(map(len, candidates)))
             match_without_port = (selector.id, NO_NAMED_PORT)  # one tuple for all Pods saves memory
             pods = self.peers.members
-            for batch in batched(chain.from_iterable(candidates), 1 + _PER_STEP // selector.cost):
-                if selector.port:
+            pods_per_step = 1 + _PER_STEP // selector.cost
+            for batch in batched(chain.from_iterable(candidates), pods_per_step):
+                if selector.port:  # searching the Pods' ports for the name is extra work
                     port_count = sum(len(pods[peer_key].ports) for peer_key in batch)
                     work.spend(port_count // _PORTS_PER_COMPARISON)
                 for peer_key in batch:
                     port_numbers = matching_port_numbers(pods[peer_key])
-                    if port_numbers:
+                    if port_numbers:  # it is empty only if the selector does not match
                         match = (selector.id, port_numbers) if selector.port else match_without_port
                         matches_by_peer[peer_key].append(match)
-                yield
+                yield  # let other work run
             yield
         return matches_by_peer
 
@@ -279,7 +291,7 @@ class PeerClasses:
             for name in candidate_names:
                 if name in peers_by_namespace and selector.covers_namespace(name, self._labels_of(name)):
                     cache[namespace_selector].append(peers_by_namespace[name])
-                yield
+                yield  # let other work run
         return cache[namespace_selector]
 
     def _match_peer(self, peer_key: int, selectors: PeerSelectorIndex, work: Budget) -> Steps[list[_Match]]:
@@ -289,14 +301,15 @@ class PeerClasses:
             return []  # it was removed
 
         matches: list[_Match] = []
-        for namespace in (pod.namespace, ""):  # "" has the selectors that choose namespaces by their labels
+        # Selectors are indexed by the namespace that they name, or by "" if they choose namespaces by labels.
+        for namespace in (pod.namespace, ""):
             for selector in selectors.by_namespace.get(namespace, ()):
                 port_cost = len(pod.ports) // _PORTS_PER_COMPARISON if selector.port else 0
                 work.spend(selector.cost + port_cost)
                 port_numbers = self._matching_port_numbers(selector, pod)
-                if port_numbers:
+                if port_numbers:  # it is empty only if the selector does not match
                     matches.append((selector.id, port_numbers))
-                yield
+                yield  # let other work run
         return matches
 
     def _matching_port_numbers(self, selector: PeerSelector, pod: PolicyPod) -> tuple[int, ...]:
@@ -314,10 +327,10 @@ class PeerClasses:
     def _move_to_class(
         self, peer_key: int, matches: _Matches, class_id_cache: dict[_Matches, int]
     ) -> Steps[None]:
-        """Put a Pod into the class of the Pods with these matching selectors, or into none if there are
-        none.
+        """Put a Pod into the class of the Pods that exactly the selectors in `matches` match. If `matches` is
+        empty, the Pod gets no class. `class_id_cache` saves hashing the same matches for each Pod.
         """
-        yield
+        yield  # let other work run
         old_matches = self._matches_of(peer_key)
         if matches == old_matches:
             return
@@ -350,10 +363,10 @@ class PeerClasses:
         for batch in batched(matches, _PER_STEP):
             self.changes.selectors.update(map(_SELECTOR_ID, batch))
             for selector_id, port_numbers in batch:
-                if port_numbers != NO_NAMED_PORT:
+                if port_numbers != NO_NAMED_PORT:  # each number of a named port will need a map entry
                     self.named_port_counts[selector_id] += len(port_numbers)
                 self.by_selector.setdefault(selector_id, {})[class_id] = port_numbers
-            yield
+            yield  # let other work run
 
     def _unindex_class(self, class_id: int, matches: _Matches) -> Steps[None]:
         """Remove an empty class from the index of each selector that matches it, and note that in
@@ -363,13 +376,13 @@ class PeerClasses:
         for batch in batched(matches, _PER_STEP):
             self.changes.selectors.update(map(_SELECTOR_ID, batch))
             for selector_id, port_numbers in batch:
-                if port_numbers != NO_NAMED_PORT:
+                if port_numbers != NO_NAMED_PORT:  # the numbers of a named port no longer need map entries
                     self.named_port_counts[selector_id] -= len(port_numbers)
                 del self.by_selector[selector_id][class_id]
                 if not self.by_selector[selector_id]:  # it was the selector's last class
                     del self.by_selector[selector_id]
                     del self.named_port_counts[selector_id]
-            yield
+            yield  # let other work run
 
 
 def _label_keys(pod: PolicyPod) -> Iterator[tuple[str, str, str]]:

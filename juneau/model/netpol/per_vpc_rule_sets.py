@@ -75,7 +75,7 @@ class VpcRules:
         if rule_set.users:
             self._unused.discard(rule_set)
         else:
-            self._unused.add(rule_set)
+            self._unused.add(rule_set)  # `settle` drops it once no interface can still need it
 
     def parts(self) -> Iterator[PolicyPart]:
         for rule_set in self.sets.values():
@@ -99,7 +99,11 @@ class VpcRules:
         return f"the NetworkPolicies of namespace {rule_set.namespace} need, on this node, {exceeded_quota}"
 
     def settle(self, changes: PolicyChanges) -> Steps[None]:
-        """Compile the outdated rule sets, classify the Pods, and add the changed map parts to `changes`."""
+        """Compile the outdated rule sets, classify the Pods, and add the changed map parts to `changes`.
+
+        A rule set is what policies permit to some Pods in one direction, and a class stands for the peer Pods
+        that the same selectors match. A review covers all namespaces, and not only those that have changed.
+        """
         is_review = self.needs_review
         self.needs_review = False
         outdated = self.outdated
@@ -111,6 +115,8 @@ class VpcRules:
             droppable = self._unused
         else:
             namespaces = {rule_set.namespace for rule_set in outdated | self._unused}
+            # An unused rule set must go now if the last update has already kept it, or if its policies have
+            # changed. The others may be needed for one more update, as explained below.
             droppable = self._unused & (self._kept_unused | outdated)
         yield from self._drop_sets(droppable, changes)
         for namespace in namespaces:
@@ -124,7 +130,8 @@ class VpcRules:
         has_moved_pods = yield from classes.classify(
             retry_over_quota=has_changed_sets, drop_unused=drop_unused
         )
-        # An interface keeps its old rule set until the new one is written, so that needs the new classes too.
+        # An interface keeps its old rule set until the new one is written. So if Pods have moved to other
+        # classes, the unused rule sets stay for this update, and get grants for the new classes too.
         if not has_moved_pods:
             yield from self._drop_sets(self._unused, changes)
 
@@ -132,7 +139,7 @@ class VpcRules:
         if is_newly_over_quota:  # the rule sets may fit without those that are unused
             yield from self._drop_sets(self._unused, changes)
             yield from classes.classify(retry_over_quota=False, drop_unused=True)
-            yield from classes.check_quotas(self._address_entries, ())
+            yield from classes.check_quotas(self._address_entries, namespaces=())
 
         yield from classes.grant(self.sets_by_namespace, changes)
         self._kept_unused = set(self._unused)
@@ -147,7 +154,7 @@ class VpcRules:
         a peer selector. Add the BPF map entries for Pods that are no longer classified to `changes`.
         """
         if not self.classes.users_by_selector:
-            self.is_reach_outdated = True
+            self.is_reach_outdated = True  # so the groups are read again when a peer selector appears
             yield from self.classes.set_groups({}, changes)
         elif self.is_reach_outdated:
             self.is_reach_outdated = False
@@ -193,11 +200,11 @@ class VpcRules:
             rule_set.policies = self._context.policies(rule_set)
             for policy in rule_set.policies:
                 sizes[rule_set] += 1
-                if policy.body.problem:
+                if policy.body.problem:  # such a policy allows nothing, so its rules cost nothing
                     changes.problems[policy] = policy.body.problem
                 else:
                     sizes[rule_set] += policy.body.size
-                yield
+                yield  # let other work run
             yield from self.classes.unregister(rule_set)
 
         for rule_set in sorted(sizes, key=lambda rule_set: (sizes[rule_set], rule_set.id)):
@@ -219,9 +226,12 @@ class VpcRules:
                 rule_set.work = work_before - work.left
                 rule_set.refusal = ""
                 entries_left = entries.left
+            # The id is a hash of the content, so the maps are written only if the grants differ.
             if rule_set.grants.addresses.id != old_addresses.id:
                 changes.add(PolicyPart(Layer.ADDRESSES, self.name, (rule_set.id,)))
 
+        # Record how many entries the namespace uses for ipBlocks, because its grants to Pods share that
+        # quota. A namespace without a rule set in use is forgotten.
         self._address_entries[namespace] = NAMESPACE_ENTRIES - entries_left
         if not used:
             del self._address_entries[namespace]
@@ -232,8 +242,9 @@ class VpcRules:
             for rule_set in self.sets_by_namespace.get(namespace, {}).values():
                 problem = ""
                 if rule_set.users:
+                    # Check the quotas for the Vpc's own Pods first, and then those for Pods of other Vpcs.
                     problem = self.problem(rule_set) or self.problem(rule_set, remote=True)
                 if problem:
                     largest = max(rule_set.policies, key=lambda policy: (policy.body.size, policy.name))
                     changes.problems.setdefault(largest, f"enforcement fails closed, because {problem}")
-                yield
+                yield  # let other work run

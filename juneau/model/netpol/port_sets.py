@@ -26,10 +26,13 @@ def split_into_prefixes(first: int, last: int, bits: int) -> Iterator[tuple[int,
     CIDRs. Yield the first value and the length of each. `bits` is the width of the numbers.
     """
     while first <= last:
-        aligned_size = first & -first if first else 1 << bits  # the lowest bit that is set
+        # A prefix's size is a power of two that divides its first value. Take the largest such size that also
+        # fits into the rest of the range. The value 0 is aligned to every size.
+        aligned_size = first & -first if first else 1 << bits  # `x & -x` is the lowest bit set in x
         fitting_size = 1 << ((last - first + 1).bit_length() - 1)
         size = min(aligned_size, fitting_size)
-        yield first, bits + 1 - size.bit_length()
+        host_bits = size.bit_length() - 1
+        yield first, bits - host_bits
         first += size
 
 
@@ -60,7 +63,7 @@ class PortSet:
         return map(_unpack_port_range, self.packed)
 
     def has(self, protocol: int, port: int) -> bool:
-        if self is ALL_PORTS:
+        if self is ALL_PORTS:  # it lists no ranges, but has every port
             return True
         return any(
             range_protocol == protocol and first <= port <= last
@@ -112,6 +115,7 @@ def make_port_set(packed_ranges: Iterable[int]) -> Steps[PortSet]:
             last = next_last
         if not count % _RANGES_PER_STEP:
             yield  # let other work run
+    # The id is a hash of the ranges, and `entries` is the number of prefixes that cover them.
     return PortSet(content_id(b"ports " + array("Q", merged).tobytes()), entries, tuple(merged))
 
 
@@ -129,7 +133,7 @@ class UnionCache:
         if len(sets) == 1:
             return next(iter(sets))
         key = frozenset(sets)
-        if ALL_PORTS in key:
+        if ALL_PORTS in key:  # it lists no ranges, so merging the ranges would lose it
             return ALL_PORTS
         if key not in self._unions:
             if self._work is not None:

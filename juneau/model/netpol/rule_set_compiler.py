@@ -91,11 +91,13 @@ class RuleSets:
         old_policy = self.policies.get((namespace, name))
         if policy is old_policy:
             return
+        # The policies of a namespace are grouped by their `podSelector`, and listed in the group for each
+        # direction that they isolate. Empty groups are removed.
         groups = self._policy_groups.setdefault(namespace, {})
 
         if old_policy is not None:
             del self.policies[namespace, name]
-            if old_policy.directions:  # otherwise it is in no group
+            if old_policy.directions:  # a policy that isolates no direction is in no group
                 policies_by_direction = groups[old_policy.selector.id].policies
                 for direction in old_policy.directions:
                     del policies_by_direction[direction][name]
@@ -131,7 +133,8 @@ class RuleSets:
         """
         old_pod = self.peer(peer_key)
         old_vpc = self.vpc_at.get(peer_key, "")
-        if pod == old_pod and (pod is None or vpc == old_vpc):
+        is_unchanged = pod == old_pod and (pod is None or vpc == old_vpc)
+        if is_unchanged:
             return
 
         if old_pod is not None:
@@ -145,6 +148,8 @@ class RuleSets:
         if pod is not None:
             self.vpc_at[peer_key] = vpc
             self._peer_keys[vpc, pod.address] = peer_key
+            # Each Pod is in the group of its Vpc. A backend of a Service that other Vpcs may connect to is
+            # also in a second group that has only such backends.
             self._put_peer(PeerGroup(vpc), peer_key, pod)
             if (vpc, pod.address) in self._backends:
                 self._put_peer(PeerGroup(vpc, only_backends=True), peer_key, pod)
@@ -157,8 +162,11 @@ class RuleSets:
         count = self._backends[vpc, address]
         if not count:
             del self._backends[vpc, address]
-        if count not in (0, change):  # the address was a backend before, and still is one
+        count_before = count - change
+        if count_before and count:  # the address was a backend before, and still is one
             return
+        # Add the Pod to the group of the Vpc's backends, or remove it. If no Pod has the address yet,
+        # `set_peer` adds it when it arrives.
         peer_key = self._peer_keys.get((vpc, address))
         if peer_key is not None:
             backend = self.peer(peer_key) if count else None
@@ -190,6 +198,7 @@ class RuleSets:
             rules.needs_review = True
             self.reach_changed(name)
 
+        # Forget the groups of Pods that are empty, and that no Vpc classifies (watches).
         unused_groups = [
             group for group, peers in self._peers.items() if not peers.members and not peers.watchers
         ]
@@ -222,7 +231,7 @@ class RuleSets:
         while self._outdated_vpcs:
             rules = self._vpcs[self._outdated_vpcs.pop()]
             yield from rules.settle(changes)
-            if not rules.sets:
+            if not rules.sets:  # no policy isolates a Pod of this Vpc on this node any more
                 del self._vpcs[rules.name]
         return changes
 
@@ -235,7 +244,7 @@ class RuleSets:
         for rules in self._vpcs.values():
             yield from rules.parts()
         for ifindex, interface in self._interfaces.items():
-            if interface.sets:
+            if interface.sets:  # only an interface that policies isolate has rule sets to assign
                 yield PolicyPart(Layer.GUARD, interface.vpc, (ifindex,))
 
     def parts_needed_by(self, ifindex: int) -> Iterator[PolicyPart]:
@@ -343,11 +352,13 @@ class RuleSets:
         classify that Pod again.
         """
         peers = self._peers[group]
-        if pod is not None or peer_key in peers.members:
+        changes_group = pod is not None or peer_key in peers.members
+        if changes_group:
             peers.put(peer_key, pod)
             for vpc, classes in peers.watchers.items():
                 classes.outdated.add(peer_key)
                 self._outdated_vpcs.add(vpc)
+        # `_peers` is a defaultdict, so remove a group that is empty and that no Vpc classifies (watches).
         if not peers.members and not peers.watchers:
             del self._peers[group]
 
@@ -379,7 +390,7 @@ class RuleSets:
                 if not rule_set.selectors.isdisjoint(selectors):
                     rules.outdated.add(rule_set)
                     self._outdated_vpcs.add(rules.name)
-                yield
+                yield  # let other work run
 
         # A Pod that one of the selectors matches may need other rule sets.
         selector_ids_in_use = self._policy_groups.get(namespace, {}).keys()
@@ -387,10 +398,17 @@ class RuleSets:
             interface = self._interfaces[ifindex]
             matching_ids = yield from _matching_selector_ids(selectors.values(), interface.pod)
             if matching_ids:
-                interface.selectors = (interface.selectors - matching_ids) | (
-                    matching_ids & selector_ids_in_use
+                # Of the changed selectors, the Pod keeps only those that some policy still has.
+                unaffected_ids = interface.selectors - matching_ids
+                interface.selectors = unaffected_ids | (matching_ids & selector_ids_in_use)
+                # The interface keeps its Pod, so it is both the old and the new state.
+                yield from self._assign_rule_sets(
+                    ifindex,
+                    old=interface,
+                    new=interface,
+                    rule_set_id_cache=rule_set_id_cache,
+                    changes=changes,
                 )
-                yield from self._assign_rule_sets(ifindex, interface, interface, rule_set_id_cache, changes)
 
     def _apply_interface_change(
         self,
@@ -407,7 +425,7 @@ class RuleSets:
             if not self._ifindexes_by_namespace[old.pod.namespace]:
                 del self._ifindexes_by_namespace[old.pod.namespace]
         if new is None:
-            self._replace_interface(ifindex, old, None, changes)
+            self._replace_interface(ifindex, old, new=None, changes=changes)
             return
 
         selectors = (group.selector for group in self._policy_groups.get(new.pod.namespace, {}).values())
@@ -432,7 +450,7 @@ class RuleSets:
         rule_sets = {}
         groups = self._policy_groups.get(pod.namespace, {})
         for direction in Direction:
-            yield
+            yield  # let other work run
             selectors = frozenset(
                 selector_id for selector_id in new.selectors if groups[selector_id].policies[direction]
             )
@@ -442,8 +460,10 @@ class RuleSets:
             # Pods with the same key share a rule set. Only ingress rules refer to the Pod's own named ports.
             ports = pod.ports if direction is Direction.INGRESS else ()
             key = direction, pod.namespace, selectors, ports
-            if old is new and direction in new.sets and new.sets[direction].selectors == selectors:
-                rule_set_id_cache[key] = new.sets[direction].id  # unchanged, so do not hash it again
+            has_same_pod = old is new
+            if has_same_pod and direction in new.sets and new.sets[direction].selectors == selectors:
+                # The same selectors still match the Pod, so its rule set keeps its id, and needs no hashing.
+                rule_set_id_cache[key] = new.sets[direction].id
             elif key not in rule_set_id_cache:
                 # Sorted, so that the id is the same after a restart of the daemon.
                 sorted_groups = sorted(
@@ -455,6 +475,7 @@ class RuleSets:
                     f"{direction} {pod.namespace} [{selector_texts}] {sorted(ports)}"
                 )
 
+            # Share the rule set if the Vpc already has one with this id.
             rule_set = None
             if new.vpc in self._vpcs:
                 rule_set = self._vpcs[new.vpc].sets.get(rule_set_id_cache[key])
@@ -476,9 +497,10 @@ class RuleSets:
         else:
             self._interfaces[ifindex] = new
         if old and new and old.sets == new.sets:
-            return
+            return  # the interface keeps its rule sets, so nothing must be counted or written
 
-        # Add the new user first, so that a rule set which both have is never unused in between.
+        # Each rule set counts the interfaces that use it. Count the new state first, so that a rule set which
+        # both states have is never unused in between.
         for interface, user_change in ((new, 1), (old, -1)):
             if interface is not None and interface.sets:
                 if interface.vpc not in self._vpcs:
@@ -486,6 +508,7 @@ class RuleSets:
                 for rule_set in interface.sets.values():
                     self._vpcs[interface.vpc].add_users(rule_set, user_change)
                 self._outdated_vpcs.add(interface.vpc)
+                # The GUARD part is the map entry that assigns the rule sets to the interface.
                 changes.add(PolicyPart(Layer.GUARD, interface.vpc, (ifindex,)))
 
 
@@ -494,9 +517,10 @@ def _policies_in(groups: Iterable[_PolicyGroup], direction: Direction) -> Iterat
 
 
 def _matching_selector_ids(selectors: Iterable[Selector], pod: PolicyPod) -> Steps[set[int]]:
+    """Return the ids of those `selectors` that match the Pod's labels."""
     selector_ids = set()
     for selector in selectors:
         if selector.matches(pod.labels):
             selector_ids.add(selector.id)
-        yield
+        yield  # let other work run
     return selector_ids

@@ -114,7 +114,8 @@ def make_block(cidr: tuple[int, int], without: Iterable[tuple[int, int]] = ()) -
     """
     first, last = cidr
     block_end = last + 1
-    # Each gap is packed into one number, because numbers sort fast. An extra gap ends the last range.
+    # Each excepted CIDR is a gap, packed as `first << 32 | last` because numbers sort fast. The block's
+    # ranges lie between the gaps, so an extra gap after the block ends the last range.
     gaps = sorted(start << 32 | end for start, end in without)
     gaps.append(block_end << 32)
 
@@ -127,8 +128,8 @@ def make_block(cidr: tuple[int, int], without: Iterable[tuple[int, int]] = ()) -
         if first < range_end:  # some addresses lie before this gap
             bounds += first, range_end
             prefix_count += count_prefixes(first, range_end - 1)
-        first = max(first, gap_last + 1)
-        yield
+        first = max(first, gap_last + 1)  # an earlier gap may reach further than this one
+        yield  # let other work run
     return Block(content_id(array("Q", bounds).tobytes()), prefix_count, tuple(bounds))
 
 
@@ -187,8 +188,9 @@ class PeerSelector:
     """
 
     def __post_init__(self) -> None:
+        """Compute the id, which is a hash of the fields, and the estimated cost of checking one Pod."""
         namespaces = self.namespaces
-        if isinstance(namespaces, str):
+        if isinstance(namespaces, str):  # the name of one namespace, instead of a selector
             namespaces_text = repr(namespaces)
             namespaces_cost = 0
         else:
@@ -216,6 +218,7 @@ class PeerSelector:
         """
         if not self.selector.matches(pod.labels):
             return ()
+        # Only a selector that stands for an `ipBlock` with a named port restricts the Pod's address.
         if self.block is not ANYWHERE and not self.block.has(pod.address):
             return ()
         return tuple(pod.port_numbers(self.port)) if self.port else NO_NAMED_PORT
@@ -293,14 +296,15 @@ class Policy:
             }
             has_named_port = flow.peer_port in named_port_numbers
 
-            # Through a Service, an ipBlock sees the Service's port, and a selector sees the backend's.
+            # For a flow through a Service of another Vpc, an ipBlock is matched against the Service's port
+            # (`port`), and a selector against the backend's (`peer_port`).
             has_port_for_blocks = rule.ports.has(flow.protocol, flow.port)
             has_port_for_selectors = rule.ports.has(flow.protocol, flow.peer_port) or has_named_port
             for peer in rule.peers:
                 if isinstance(peer, PeerSelector):
                     if has_port_for_selectors and _selects_peer(peer, flow.peer, namespace_labels):
                         return True
-                else:
+                else:  # an ipBlock
                     is_allowed_by_number = has_port_for_blocks and peer.has(flow.address)
                     is_allowed_by_name = has_named_port and peer.has(address_for_named_port)
                     if is_allowed_by_number or is_allowed_by_name:
