@@ -39,12 +39,18 @@ def claim(pool: str, owner: Key, attribute: str) -> str:
     """Return the name of the AllocationClaim for the value from `pool` that `owner` will have in its field
     `attribute`, such as `status.vni`.
     """
+    # Only the first two dots are replaced. What follows them, such as the name of a service, stays as it is.
     field = attribute.lower().replace(".", "-", 2)
     return _joined_name(pool, owner.kind.lower(), owner.namespace, owner.name, field)
 
 
 def rollback_guards(gateway: Key) -> tuple[str, str]:
-    """Return the names of a NATGateway's claims for `status.tableID` and for `status.domainTableID`."""
+    """Return the names of a NATGateway's two guards: that for `allowedDomains`, and that for `egressAddress`.
+
+    A guard is a placeholder AllocationClaim which records that the field was set, because a rollback to an
+    earlier CRD removes the field. The guards have the names of claims for `status.tableID` and
+    `status.domainTableID`.
+    """
     table_claim = claim(ROUTE_TABLE_IDS, gateway, "status.tableID")
     domain_table_claim = claim(ROUTE_TABLE_IDS, gateway, "status.domainTableID")
     return table_claim, domain_table_claim
@@ -83,6 +89,7 @@ def pod_of_interface(name: str) -> str:
     """Return the name of the Pod whose NetworkInterface has this name, or "" if the name was truncated."""
     without_hash = name.rpartition(_HASH_SEPARATOR)[0] or name
     pod = without_hash.removesuffix(f".{POD_INTERFACE}")
+    # The guess is right only if it leads back to the same name.
     return pod if interface(pod) == name else ""
 
 

@@ -20,6 +20,8 @@ def find_holder(objects: Objects, pool: str, value: AllocationValue) -> Key | No
 
     The address of a NetworkInterface counts as that of its Pod, if the Pod exists.
     """
+    # A lease marks the value as allocated. It names the claim that asked for the value, and the claim names
+    # the object that it was made for.
     lease = objects.get(AllocationLease, generated_names.lease(pool, value))
     claim = objects.get(AllocationClaim, lease.spec.claim_ref.name) if lease else None
     if claim is None:
@@ -33,7 +35,7 @@ def find_holder(objects: Objects, pool: str, value: AllocationValue) -> Key | No
 def how_to_free(objects: Objects, holder: Key) -> str:
     """Return the steps that free the address of a `holder` from `find_holder`."""
     pod = objects.get(Pod, holder.name, holder.namespace) if holder.kind == "Pod" else None
-    if pod is None:
+    if pod is None:  # the holder is of another kind, or is gone
         return f"delete {holder}"
 
     if pod.pinned_address:  # the next Pod would ask for the same address
@@ -67,5 +69,6 @@ def _find_pod(objects: Objects, claimant: Key) -> Pod | None:
         return None
 
     interface = objects.get(NetworkInterface, claimant.name, claimant.namespace)
+    # The interface may be gone while its Pod still runs. The Pod's name is then derived from the interface's.
     name = interface.spec.pod_ref.name if interface else generated_names.pod_of_interface(claimant.name)
     return objects.get(Pod, name, claimant.namespace)

@@ -58,7 +58,7 @@ def find_problems(
         if rivals:
             cause = f"service {rivals[0]} of another package has the offset {service.offset} too"
             problem: AddressProblem | None = AddressProblem(cause, _REMOVE_OFFSET)
-        elif service.offset is None:
+        elif service.offset is None:  # without a fixed offset, the service needs any free address from IPAM
             problem = _check_free_address(objects, subnet, pool, service.name)
         else:
             problem = _check_fixed_address(objects, subnet, pool, service.offset)
@@ -80,6 +80,7 @@ def _check_fixed_address(
         return None  # the Subnet is new, and its pool will reserve the address
 
     holder = find_holder(objects, pool.name, AllocationValue(ip=str(address)))
+    # The Subnet itself holds the addresses of its virtual services, so only another holder is a problem.
     if holder is not None and holder.kind != "Subnet":
         return AddressProblem(f"{holder} had {address} before it", how_to_free(objects, holder), holder)
 
@@ -101,6 +102,8 @@ def _check_free_address(
     claim = objects.get(
         AllocationClaim, generated_names.claim(pool.name, subnet.key, SERVICE_FIELD + service)
     )
+    # A claim stays Pending while IPAM cannot give it an address. That is a lasting problem only if the pool
+    # is full, which means that it has a lease for each of its addresses.
     was_refused = claim is not None and claim.status.phase == "Pending"
     if was_refused and objects.count_referring(AllocationLease, pool) >= PoolValues(pool.spec).capacity:
         advice = f"delete a Pod in {subnet}, or disable the service there"

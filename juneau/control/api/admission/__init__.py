@@ -111,6 +111,7 @@ class Admission:
         _deny_or_warn(new, size_limits.check_growth(objects, new, old), warnings)
 
         mutated = self._mutate(objects, new, old)
+        # A refusal that a later change of other objects can resolve (`waits`) is reworded as a warning.
         refusals = (
             refusal.as_warning() if refusal.waits else refusal
             for _, refusal in _check_change(objects, mutated, old, self._installation)
@@ -124,6 +125,7 @@ class Admission:
             warnings += truncate_refusals(
                 admission_warnings.find_warnings(objects, new, mutated, old, self._installation)
             )
+            # Do not warn of a missing object that the same Helm release is about to create.
             if old is None:
                 warnings[:] = [
                     warning for warning in warnings if not _awaits_own_release(objects, mutated, warning)
@@ -148,10 +150,11 @@ class Admission:
             return mutate_pod(objects, new, self._installation)
         if isinstance(new, Service):
             return mutate_service(objects, new, old, self._installation.tenancy)
-        if isinstance(new, Vpc) and isinstance(old, Vpc):
+        if isinstance(new, Vpc) and isinstance(old, Vpc):  # an update may not change the storage key
             new = vpc_storage_keys.with_key_kept(new, old)
         if isinstance(new, Vpc):
             new = bandwidth.with_limits_recorded(new, old)
+        # A route table that is restored from a backup may name an owner that no longer exists.
         new = without_earlier_owner(objects, new, old)
 
         # Kinds with deletion protection get a finalizer, which keeps an object while others use it.
@@ -193,14 +196,15 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
     """Dry-run the creation or update of these objects, and return the warnings. Raise ManifestError with all
     problems.
 
-    `objects` are the existing ones, and are modified. No further objects will be applied, so a reference to a
-    missing object is an error too.
+    `objects` are the existing ones, and each checked object is added to them. No further objects will be
+    applied, so a reference to a missing object is an error too.
     """
     problems_by_index: dict[int, list[Problem]] = {}
     warnings: list[Problem] = []
     defined_at: dict[Key, str] = {}
     reported_missing: set[Key] = set()
 
+    # Check each object after those that it may refer to. Its index keeps its position in the files.
     indexes = sorted(range(len(manifests)), key=lambda index: creation_order(manifests[index].resource))
     for index in indexes:
         manifest = manifests[index]
@@ -212,26 +216,37 @@ def check(manifests: Sequence[Manifest], installation: Installation, objects: Ob
             continue
         defined_at[new.key] = manifest.where
 
-        # If several manifests refer to the same missing object, only the first gets an error.
         old = objects.at(new.key)
         for missing_key, refusal in _check_change(objects, new, old, installation, author_reads_all=True):
-            if missing_key not in reported_missing:
-                problems.append(manifest.problem(refusal.cause, refusal.hint))
-            if missing_key is not None:
+            if missing_key in reported_missing:
+                continue  # a missing object is reported only for the first manifest that refers to it
+            if missing_key is not None:  # it is None if the refusal has another cause
                 reported_missing.add(missing_key)
+            problems.append(manifest.problem(refusal.cause, refusal.hint))
 
         if not problems:
-            own_warnings: list[Refusal] = []
-            # A denial here concerns what mutation adds; a lab validates that separately.
-            with suppress(Denied):
-                Admission(installation)(objects, manifest.resource, old, own_warnings)
+            own_warnings = _collect_warnings(objects, manifest.resource, old, installation)
             warnings += (manifest.problem(warning.cause, warning.hint) for warning in own_warnings)
-        objects.put(new)  # even if it is refused: otherwise all objects that refer to it would be, too
+        # Store even a refused object. Otherwise each object that refers to it would be refused as well.
+        objects.put(new)
 
     # Report the problems in the order of the files, not in that of creation.
     all_problems = [problem for index in sorted(problems_by_index) for problem in problems_by_index[index]]
     if all_problems:
         raise ManifestError(all_problems)
+    return warnings
+
+
+def _collect_warnings(
+    objects: Objects, written: Resource, old: Resource | None, installation: Installation
+) -> list[Refusal]:
+    """Return the warnings that admission gives for an object which has passed the rules as it is written."""
+    warnings: list[Refusal] = []
+    admit = Admission(installation)
+    # Admission mutates the object before it runs the rules, so it may still deny the mutated object. That is
+    # ignored here, because `lab.manifest_validation` reports it in a later pass over the mutated objects.
+    with suppress(Denied):
+        admit(objects, written, old, warnings=warnings)
     return warnings
 
 
@@ -261,13 +276,16 @@ def _check_change(
     that the author can read all `objects`. Otherwise the reasons against a namespaced object name no object
     of another tenant.
     """
+    # The size limits bound the work of all other rules, so an object above one gets no further checks.
     too_large = next(size_limits.check_growth(objects, new, old), None)
     if too_large is None:
         too_large = next(size_limits.check_quotas(objects, new, old), None)
     if too_large:
         yield None, too_large
         return
-    if isinstance(new, NetworkPolicy):  # not in RULES: an API server checks it without our webhooks
+    # The two kinds of policies have no entry in RULES, because on a cluster the API server validates them. A
+    # lab has no such server, so the same checks run here.
+    if isinstance(new, NetworkPolicy):
         yield from ((None, refusal) for refusal in validate_network_policy(new))
     if isinstance(new, ClusterNetworkPolicy):
         yield from ((None, refusal) for refusal in validate_cluster_network_policy(new))
@@ -297,6 +315,7 @@ def _needs_no_validation(new: Resource, old: Resource) -> bool:
     """Return whether an update needs no validation, because it keeps the spec, the annotations and a
     Namespace's labels. The annotations that controllers record for a restore are not compared.
     """
+    # A Namespace's labels decide which networks it may use, so they are validated like a spec.
     if isinstance(new, Namespace) and new.metadata.labels != old.metadata.labels:
         return False
     if getattr(new, "spec", None) != getattr(old, "spec", None):
@@ -310,10 +329,13 @@ def _check_deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
         yield Refusal("it is the cluster network and cannot be deleted")
         return
     owner = live_root_owner(objects, old)
-    if owner is None:  # it is deleted with its owner; its finalizer stays until it is unused
+    if owner is None:
+        # The object or one of its owners is already being deleted, or an owner is gone. The deletion is
+        # admitted, because the finalizer still keeps the object until it is unused.
         return
 
-    # The message names the root owner of each user, because that is what the author can delete.
+    # A "user" is an object that refers to `old`. The message names the topmost owner (the root) of each user,
+    # because that is what the author can delete.
     roots_and_users: dict[Key, tuple[Resource, Resource]] = {}
     for _, user in blocking_users(objects, old):
         root = live_root_owner(objects, user)
@@ -328,6 +350,7 @@ def _check_deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
         yield Refusal(f"it stays until nothing uses it: {_describe_users(list(roots_and_users))}", waits=True)
         return
 
+    # A webhook reads the objects in `because` again before it refuses, because its cache may be stale.
     because = [owner.key]
     for key in staying[:_MAX_LISTED_USERS]:
         root, user = roots_and_users[key]
@@ -336,6 +359,7 @@ def _check_deletion(objects: Objects, old: Resource) -> Iterator[Refusal]:
 
 
 def _describe_users(keys: Sequence[Key]) -> str:
+    """Return the first few keys, separated by commas, and the number of the remaining ones."""
     names = ", ".join(map(str, keys[:_MAX_LISTED_USERS]))
     if len(keys) > _MAX_LISTED_USERS:
         names += f" and {len(keys) - _MAX_LISTED_USERS} more"
@@ -347,7 +371,7 @@ def _may_be_deleted_together(user: Resource, used: Resource) -> bool:
     retries.
     """
     if opts_out_of_pruning(used):
-        return False
+        return False  # the object tells these tools to keep it, so none of them is deleting it
     if is_from_git(used):
         # Any user counts, because one commit can remove objects of several Applications or Kustomizations.
         return True

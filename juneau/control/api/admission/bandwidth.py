@@ -27,9 +27,9 @@ def check_limits(new: Vpc | Pod, old: Vpc | Pod | None) -> Iterator[Refusal]:
     """Refuse new or changed bandwidth limits that are invalid, or that are set on Vpc `default`."""
     limits = written_limits(new)
     if not limits or (old is not None and limits == written_limits(old)):
-        return
-    if isinstance(new, Pod) and new.subnet == DEFAULT_SUBNET:  # the cluster's CNI plugin reads these
-        return
+        return  # a stored limit may be invalid, and must not block other changes
+    if isinstance(new, Pod) and new.subnet == DEFAULT_SUBNET:
+        return  # in the cluster network, the cluster's CNI plugin reads these annotations, and not juneau
 
     if isinstance(new, Vpc) and new.name == DEFAULT_VPC:
         yield Refusal(
@@ -47,14 +47,17 @@ def with_limits_recorded(new: Vpc, old: Resource | None) -> Vpc:
     old_limits = describe_limits(old) if isinstance(old, Vpc) else ""
     had_record = old is not None and RECORD in old.metadata.annotations
     would_lose_record = bool(limits) and had_record and RECORD not in new.metadata.annotations
+    # Write the annotation only if the limits have changed, or if the update would remove it. Any other update
+    # may come from juneau's controller, which is not allowed to write this annotation.
     if limits == old_limits and not would_lose_record:
-        return new  # the update may come from juneau's controller, which may not write this annotation
+        return new
     return new.with_metadata(annotations=new.metadata.annotations | {RECORD: limits})
 
 
 def warn_if_not_enforced(objects: Objects, vpc: Vpc) -> Iterator[Refusal]:
     """Yield a warning if a rollback has removed the Vpc's limits, or some nodes do not know the field."""
     if not written_limits(vpc):
+        # The annotation is a copy of the limits. The CRD of an earlier release removes only the field.
         recorded = vpc.metadata.annotations.get(RECORD)
         if recorded:
             cause = f"spec.bandwidth ({recorded}) is missing, as after a rollback, so the Vpc has no limit"

@@ -43,6 +43,7 @@ def check_service(new: Service, old: Service | None) -> Iterator[Refusal]:
     """Refuse a Service that would shadow the caller lookup service, or whose annotation `caller-addresses` is
     changed to an invalid value.
     """
+    # A Pod's DNS search domains would resolve the lookup service's name to this Service.
     if (new.namespace, new.name) == (SERVICES_LABEL, LOOKUP):
         cause = f"through their search domains, Pods would take it for the built-in service {LOOKUP}"
         yield Refusal(cause, "choose another name")
@@ -110,7 +111,7 @@ def service_warnings(objects: Objects, service: Service) -> Iterator[Refusal]:
     if problem is not None:
         _, warning = problem
         yield warning
-    elif service.caller_addresses and not service.awaited_subnet:
+    elif service.caller_addresses and not service.awaited_subnet:  # while it waits, its Vpc is unknown
         yield from _warn_of_backends_outside_vpc(objects, service)
 
 
@@ -118,6 +119,7 @@ def _warn_of_backends_outside_vpc(objects: Objects, service: Service) -> Iterato
     """Warn if the Service selects a Pod outside its Vpc. If its selector matches no Pod yet, warn if its
     namespace puts new Pods outside that Vpc.
     """
+    # The Pods are found by their NetworkInterfaces, whose status has a copy of the Pod's labels.
     selected = [
         candidate
         for candidate in objects.inside(NetworkInterface, service.namespace)[:_MAX_EXAMINED_PODS]
@@ -144,12 +146,14 @@ def backend_warnings(objects: Objects, pod: Pod, subject: str) -> Iterator[Refus
     `subject` begins the message. It names the Pod and has a verb, as in "its Pods are".
     """
     namespace = objects.get(Namespace, pod.namespace)
+    # A Pod without the annotation goes into the Subnet of its namespace.
     subnet = pod.metadata.annotation("subnet")
     if not subnet and namespace is not None:
         subnet = namespace.subnet
     vpc = DEFAULT_VPC if pod.spec.host_network else _vpc_of_subnet(objects, subnet)
     for service in services_selecting(objects, pod):
-        if service.vpc not in (vpc, DEFAULT_VPC) and not service.awaited_subnet:
+        is_service_vpc_known = not service.awaited_subnet
+        if is_service_vpc_known and service.vpc not in (vpc, DEFAULT_VPC):
             yield outside_vpc_warning(service, subject)
 
 

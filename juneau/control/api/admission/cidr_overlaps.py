@@ -57,11 +57,14 @@ def check_connection(
 ) -> Iterator[Refusal]:
     """Refuse to connect `vpc` to the Vpcs at `places` if a Subnet of one side overlaps a Subnet or endpoint
     pool of the other, or overlaps the Service CIDR while the other side has Service routing.
+
+    A place is the key of a Vpc, or that of a TransitGatewayRouteTable, which stands for all Vpcs that use the
+    table.
     """
     places = tuple(places)
     for own_cidr in objects.ranges.at(Key("Vpc", vpc)):
         for conflict in _conflicting_cidrs(objects, own_cidr, places):
-            if conflict.vpc != vpc:
+            if conflict.vpc != vpc:  # a TransitGatewayRouteTable may also list the CIDRs of `vpc` itself
                 cause = f"{own_cidr} of Vpc {vpc} overlaps {conflict} of Vpc {conflict.vpc}"
                 because = (
                     own_cidr.owner,
@@ -80,6 +83,7 @@ def check_service_cidr_overlap(
     service_cidr = installation.service_cidr_at(new.cidr)
     if service_cidr is None:
         return
+    # A place is a Vpc, or a TransitGatewayRouteTable that stands for all Vpcs which use it.
     for place in vpc_connectivity.connected_places(objects, new.vpc):
         for vpc in vpc_connectivity.vpcs_at(objects, place):
             if _has_service_routing(objects, vpc):
@@ -96,8 +100,9 @@ def check_service_cidr_overlap(
 def find_subnet_in_service_cidr(
     objects: Objects, places: Iterable[Key], installation: Installation, *, except_vpc: str = ""
 ) -> OwnedCidr | None:
-    """Return a Subnet at `places` that overlaps a Service CIDR, or None. Subnets of the Vpc `except_vpc` are
-    skipped.
+    """Return a Subnet that overlaps a Service CIDR, or None. The search covers `places`, which are the keys
+    of Vpcs, or of TransitGatewayRouteTables that stand for the Vpcs which use them. Subnets of the Vpc
+    `except_vpc` are skipped.
     """
     for place, service_cidr in product(places, installation.service_cidrs):
         for owned in objects.ranges.overlapping(place, service_cidr):
@@ -121,6 +126,9 @@ def _check_shadowed_services(
 ) -> Iterator[Refusal]:
     """Refuse to connect `vpc` to the Vpcs at `places` if one side has a Subnet that overlaps a Service CIDR,
     and the other has Service routing. That Subnet would shadow the ClusterIPs that the other side calls.
+
+    A place is the key of a Vpc, or that of a TransitGatewayRouteTable, which stands for all Vpcs that use the
+    table.
     """
 
     def refusal(subnet: OwnedCidr, client_vpc: str, other_side: str) -> Refusal:

@@ -16,7 +16,7 @@ def find_warnings(objects: Objects, pod: Pod, installation: Installation) -> Ite
     """Yield the warnings about a new Pod, which has been mutated."""
     subnet = pod_subnet_and_dns.subnet_of(objects, pod)
     if subnet is None:
-        return
+        return  # the Pod is in the cluster network, or its Subnet is missing
 
     yield from _warn_of_missing_addresses(objects, pod, subnet, installation)
     for service in pod_subnet_and_dns.services_of(objects, subnet, installation):
@@ -54,6 +54,8 @@ def _warn_of_mixed_cas(container: Container, service: InstalledService) -> Itera
     if file is None or not pod_config_files.has_cas(file.text):
         return
 
+    # Take the variables that the service wants to point to its file. Mutation has not overwritten those that
+    # the author has set, so these have another value.
     variables = [variable for variable in container.env if service.pod_env.get(variable.name) == file.path]
     set_by_author = ", ".join(variable.name for variable in variables if variable.value != file.path)
     set_by_juneau = ", ".join(variable.name for variable in variables if variable.value == file.path)

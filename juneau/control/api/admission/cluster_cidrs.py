@@ -65,6 +65,7 @@ def check_subnet(objects: Objects, new: Subnet, installation: Installation) -> I
         check_pod_and_node_overlap(objects, "spec.cidr", cidr, installation),
         _check_reserved_and_pool_overlap(objects, cidr, installation),
     )
+    # Report only the first overlap, with a hint that names the operator's way to allow it.
     refusal = next(refusals, None)
     if refusal:
         yield refusal._replace(hint=f"{_CHOOSE_ANOTHER}, or have the operator set tenancy.allowSubnetOverlap")

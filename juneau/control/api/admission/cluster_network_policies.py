@@ -109,9 +109,9 @@ def _check_protocol(field: str, protocol: ClusterProtocol) -> Iterator[Refusal]:
     for name in ("tcp", "udp", "sctp"):
         transport = getattr(protocol, name)
         if transport:
-            yield from _check_port(
-                f"{field}.{name}.destinationPort", transport.destination_port or ClusterPort()
-            )
+            # A missing destinationPort is checked like an empty one, which is refused.
+            port = transport.destination_port or ClusterPort()
+            yield from _check_port(f"{field}.{name}.destinationPort", port)
 
 
 def _check_port(field: str, port: ClusterPort) -> Iterator[Refusal]:

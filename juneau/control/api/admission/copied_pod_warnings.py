@@ -82,21 +82,20 @@ def _copied_dns_messages(
     config = pod.spec.dns_config
     domain = installation.domain
     if pod.spec.dns_policy != "None" or not config.nameservers:
-        return
+        return  # a copy would have dnsPolicy None and a first nameserver, because juneau sets both
     server = config.nameservers[0]
     candidates = _possible_origin_subnets(objects, pod_subnet, server)
     origin = next((subnet for subnet in candidates if pod_subnet_and_dns.dns_server(subnet) == server), None)
     if origin is None:
-        return
+        return  # no Subnet has this DNS server, so the author has chosen it
     if origin is not pod_subnet:
         # The message does not name that Subnet, because it may be another tenant's.
         yield f"dnsConfig.nameservers: {server} answers only in another Subnet than the Pod's"
 
     # The first search domain that juneau sets is NAMESPACE.svc.DOMAIN.
     namespace = next(iter(config.searches), "").partition(".")[0]
-    if namespace != pod.namespace and config.searches[:3] == pod_subnet_and_dns.cluster_search_domains(
-        namespace, domain
-    ):
+    generated_searches = pod_subnet_and_dns.cluster_search_domains(namespace, domain)
+    if namespace != pod.namespace and config.searches[:3] == generated_searches:
         yield f"dnsConfig.searches: short names resolve in namespace {namespace}, not to {pod.namespace}"
 
 
@@ -116,6 +115,8 @@ def _copied_variable_messages(
     for service in installation.services:
         # Only a variable whose template has a placeholder, such as {address}, can reveal its origin.
         unexplained = {(v.name, v.value) for v in env if "{" in service.pod_env.get(v.name, "")}
+        # Look for a Subnet for which juneau would generate the same values. Each variable is then explained,
+        # and is not compared with further Subnets.
         for _, text in sorted(unexplained)[:_MAX_VALUES]:
             for subnet in _possible_origin_subnets(objects, pod_subnet, text):
                 generated = pod_subnet_and_dns.service_variables(service, subnet, installation.domain)
@@ -123,6 +124,7 @@ def _copied_variable_messages(
                 if not from_this_subnet:
                     continue
                 unexplained -= from_this_subnet
+                # The variables work only if they are for the Pod's own Subnet, and the service runs there.
                 if subnet is not pod_subnet or service not in running_services():
                     name, value = min(from_this_subnet)
                     yield f"variable {name}: {value} is for a service {service.name} that the Pod lacks"
@@ -132,11 +134,12 @@ def _copied_probe_messages(objects: Objects, pod: Pod) -> Iterator[str]:
     """Yield a message if a probe or hook calls one of the ports to which juneau moves the probes of a Vpc's
     Pods.
     """
-    if pod.metadata.annotation(probe_ports.ANNOTATION):  # it maps such ports back, so they work
-        return
+    if pod.metadata.annotation(probe_ports.ANNOTATION):
+        return  # the annotation maps such ports back to the application's ports, so the probes work
     called_ports = probe_finder.undeclared_probe_ports(pod)
     if not called_ports:
         return
+    # juneau derives the ports from the id of a Vpc, so compare with those of each Vpc that has an id.
     vpcs = (vpc for vpc in objects.all(Vpc) if vpc.status.vpc_id and vpc.name != DEFAULT_VPC)
     copied_ports = called_ports.intersection(
         port for vpc in vpcs for port in probe_ports.ports_of(vpc.status.vpc_id)

@@ -52,13 +52,14 @@ def check_gateway(objects: Objects, gateway: NATGateway, installation: Installat
     address = gateway.spec.egress_address
     vpc = objects.get(Vpc, gateway.spec.vpc)
     if address is None or vpc is None:
-        return
+        return  # another rule reports a missing Vpc
 
     conflict = next(_check_address_is_free(objects, address, vpc.name, installation), None)
     if conflict:
         yield conflict._replace(cause=f"egress address {conflict.cause}")
     elif address not in vpc.spec.egress_addresses:
         cause = f"egress address {address} is not assigned to {vpc}"
+        # The Vpc may be updated after the gateway, so the gateway is admitted with a warning, and waits.
         yield Refusal(cause, "add it to spec.egressAddresses of the Vpc", because=(vpc.key,), waits=True)
 
 
@@ -108,11 +109,12 @@ def warnings(objects: Objects, new: NATGateway | Vpc | Subnet) -> Iterator[Refus
             yield from _warn_if_proxy_bypasses_gateway(new, [vpc, *objects.referring(Subnet, vpc)])
         return
 
+    # `new` is a Vpc or Subnet. It may enable the proxy, and a Vpc may also have lost a gateway's address.
     for gateway in objects.referring(NATGateway, vpc):
         address = gateway.spec.egress_address
         if address in vpc.spec.egress_addresses:
             yield from _warn_if_proxy_bypasses_gateway(gateway, [new])
-        elif address and new is vpc:
+        elif address and isinstance(new, Vpc):
             yield Refusal(f"spec.egressAddresses lacks {address}, so {gateway} drops all packets")
 
 

@@ -58,9 +58,11 @@ def _check_requested_address(objects: Objects, new: VpcEndpoint) -> Iterator[Ref
     for other in objects.endpoints_at(new.spec.vpc, address):
         if other.name != new.name and not other.is_deleted:
             yield Refusal(f"{where}: taken by {other}", hint, because=(other.key,))
+    # An endpoint may also have given addresses of the same pool to its backend Pods.
     for other in objects.referring(VpcEndpoint, Key("Vpc", new.spec.vpc)):
         for pod_address in other.status.pod_addresses:
-            if pod_address.address == address and pod_address.freed_at is None and not other.is_deleted:
+            is_in_use = pod_address.freed_at is None and not other.is_deleted
+            if pod_address.address == address and is_in_use:
                 yield Refusal(f"{where}: taken by {other} for a Pod", hint, because=(other.key,))
 
 
@@ -114,7 +116,8 @@ def validate_attachment(
     added_tables = sorted(new.tables - (old.tables if old else frozenset()))
     yield from check_tables_belong_to_gateway(objects, gateway, added_tables)
     for key in added_tables:
-        if key.name != gateway:  # the gateway's controller creates a table of its own name
+        # The default table has the gateway's name. It need not exist yet, because a controller creates it.
+        if key.name != gateway:
             field = "spec.association" if key.name == new.association else "spec.propagations"
             refusal = check_exists(objects, field, key)
             if refusal:
@@ -125,6 +128,7 @@ def validate_attachment(
 def check_tables_belong_to_gateway(
     objects: Objects, gateway: str, tables: Iterable[Key]
 ) -> Iterator[Refusal]:
+    """Refuse each of the `tables` that exists and belongs to another TransitGateway than `gateway`."""
     for key in tables:
         table = objects.get(TransitGatewayRouteTable, key.name)
         if table is not None and table.spec.transit_gateway != gateway:

@@ -61,6 +61,8 @@ def find_warnings(
             old_namespace = old if isinstance(old, Namespace) else None
             yield from _namespace_warnings(objects, new, old_namespace, tenancy_settings)
         case Vpc() | Subnet() if tenancy_settings.strict:
+            # With strict tenancy, a missing selector is restrictive, but an empty one admits everybody. Warn
+            # only of the change that makes it empty.
             if _selects_all_namespaces(new) and not _selects_all_namespaces(old):
                 cause = "spec.allowedNamespaces is empty, so it selects every namespace"
                 yield Refusal(cause, "with tenancy.strict, leave it out to admit only labelled namespaces")

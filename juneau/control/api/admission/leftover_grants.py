@@ -32,17 +32,17 @@ def _find_grants(objects: Objects, deleted: Resource) -> Iterator[tuple[Resource
     """Yield each object that gives or gets access by the name of `deleted`, and a phrase that says how."""
     match deleted:
         case Vpc():
-            for shared in objects.granting(deleted.key):
-                yield shared, "lists it as a consumer"
+            for shared_service in objects.granting(deleted.key):
+                yield shared_service, "lists it as a consumer"
             for service in objects.referring(Service, deleted):
                 yield service, "belongs to it"
                 for endpoint in objects.referring(VpcEndpoint, service):
                     yield endpoint, f"leads to its {service}"
         case Subnet():
-            for namespace in objects.granting(deleted.key):
+            for namespace in objects.granting(deleted.key):  # their label names this Subnet
                 yield namespace, "puts its Pods there"
-        case Namespace() if deleted.is_confined:
-            # Its Services may be gone already, so their index would miss endpoints.
+        case Namespace() if deleted.is_confined:  # its label assigns it to a tenant's Subnet
+            # Scan all endpoints instead of following the namespace's Services, which may be gone already.
             for endpoint in objects.all(VpcEndpoint):
                 if endpoint.spec.service.namespace == deleted.name:
                     yield endpoint, f"leads to its Service {endpoint.spec.service.name}"
@@ -57,6 +57,7 @@ def _allows_by_name(network: Vpc | Subnet, namespace: Namespace) -> bool:
     selector = network.spec.allowed_namespaces
     if selector is None or not selector.matches(namespace.labels):
         return False
+    # Try the selector again with the name blanked out. If it still matches, it does not depend on the name.
     return not selector.matches(namespace.labels | {NAME_LABEL: ""})
 
 

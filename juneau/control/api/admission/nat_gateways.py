@@ -54,6 +54,7 @@ def warn_of_ineffective_cidrs(new: NATGateway, installation: Installation) -> It
         if owner:
             yield Refusal(f"{_FIELD}: {cidr} stays blocked, because it is {owner.value}", "leave it out")
         elif not any(map(cidr.overlaps, egress_destinations.PRIVATE)):
+            # The CIDR is public, so this field has no say. Whether Pods reach it depends on `allowedDomains`.
             if new.spec.allowed_domains is None:
                 rule = "public addresses are allowed anyway"
                 hint = "to limit what Pods reach, narrow the dst of the route"
@@ -106,7 +107,10 @@ def warn_of_differing_allowlists(objects: Objects, new: NATGateway | Vpc | Subne
             yield Refusal(cause, "to keep one list, set spec.virtualServices.dns.allowFromGateways: true")
 
     # A name that resolves but that no gateway allows is a mistake only if it can have no other use.
-    has_other_uses = not gateway_lists or None in gateway_lists or proxy.get("enabled") or dns.get("forward")
+    has_unrestricted_gateway = None in gateway_lists
+    has_other_uses = (
+        not gateway_lists or has_unrestricted_gateway or proxy.get("enabled") or dns.get("forward")
+    )
     if not has_other_uses:
         names = _describe_unmatched(resolvable, reachable)
         if names:
@@ -137,7 +141,9 @@ def _describe_unmatched(patterns: set[str], others: set[str]) -> str:
 
     A partial overlap is not reported, because a narrower list may be intended.
     """
-    # `patterns_matching` gives a pattern itself, and the wildcards that cover it.
+    # Two patterns overlap if one covers the other. `patterns_matching` gives a pattern itself, and the
+    # wildcards that cover it. So first leave out the patterns that cover one of `others`, and then those that
+    # one of `others` covers.
     covering_others = {wider for other in others - patterns for wider in patterns_matching(other)}
     unmatched = []
     for pattern in sorted(patterns - covering_others):

@@ -58,10 +58,11 @@ def warn_of_unmatched_clients(objects: Objects, policy: NetworkPolicy) -> Iterat
             continue
         for index, rule in enumerate(policy.spec.ingress):
             selectors = (peer.namespace_selector for peer in rule.peers if peer.namespace_selector)
-            if not all(
+            is_meant_for_vpc_only = all(
                 _names_only_namespaces_of_vpc(objects, selector, policy.namespace, vpc)
                 for selector in selectors
-            ):
+            )
+            if not is_meant_for_vpc_only:
                 yield _unmatched_rule_warning(index, rule, snat_subnet)
                 yield from _warn_of_caller_addresses(objects, vpc)
 
@@ -74,6 +75,7 @@ def _unmatched_rule_warning(index: int, rule: IngressRule, snat_subnet: Subnet) 
         f"spec.ingress[{index}]: no namespaceSelector matches an ingress controller or another client"
         f" outside Vpc {snat_subnet.spec.vpc}, because they are SNATed into {snat_subnet.spec.cidr}"
     )
+    # A long list of ports would swamp the hint, so it is then replaced by a few words.
     has_many_ports = len(rule.ports) > _MAX_LISTED_PORTS
     ports = () if has_many_ports else (port.model_dump(by_alias=True) for port in rule.ports)
     hint = f"to allow them all, add the rule {format_ingress_rule(snat_subnet.spec.cidr, ports)}"
@@ -109,6 +111,7 @@ def _vpcs_of_selected_pods(objects: Objects, policy: NetworkPolicy) -> list[str]
     vpc = _vpc_of_namespace(objects, policy.namespace)
     if vpc != DEFAULT_VPC:
         return [vpc]
+    # The Pods are found by their NetworkInterfaces, whose status has a copy of the Pod's labels.
     selector = policy_of(policy).selector
     interfaces = objects.inside(NetworkInterface, policy.namespace)
     selected = (
@@ -145,7 +148,8 @@ def _is_ingress_allowed_from(objects: Objects, policy: NetworkPolicy, cidr: IPv4
     """Return whether `policy`, or another policy of its namespace with the same or an empty podSelector,
     allows ingress from `cidr` at some port.
     """
-    # CIDRs are compared as text, because parsing all of them would be slow.
+    # An ipBlock allows `cidr` if its own CIDR contains `cidr`, and none in its `except` does. So list every
+    # CIDR that contains `cidr`, as text, because parsing the CIDRs of all policies would be slow.
     supernets = {str(cidr.supernet(new_prefix=length)) for length in range(cidr.prefixlen + 1)}
 
     others = (other for other in objects.inside(NetworkPolicy, policy.namespace) if other.name != policy.name)

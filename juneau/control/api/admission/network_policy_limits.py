@@ -95,6 +95,7 @@ def _check_rules(
 
 
 def _check_port(field: str, entry: PolicyPort) -> Iterator[Refusal]:
+    """Validate the protocol, port and endPort of the entry at the JSON path `field`."""
     port = entry.port
     end_port = entry.end_port
     if entry.protocol not in ("TCP", "UDP", "SCTP"):
@@ -162,6 +163,7 @@ def check_selector(field: str, selector: PolicySelector) -> Iterator[Refusal]:
 
 
 def _check_label(field: str, key: str, values: tuple[str, ...]) -> Iterator[Refusal]:
+    """Refuse a label key, and each of its `values`, whose syntax Kubernetes does not allow."""
     hint = "at most 63 letters, digits, '-', '_' and '.'"
     if not _LABEL_KEY.fullmatch(key):
         yield Refusal(f"{field}: {key!r} is not the name of a label", hint)

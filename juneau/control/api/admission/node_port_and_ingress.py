@@ -34,7 +34,9 @@ def why_node_ports_are_closed(objects: Objects, service: Service) -> Refusal | N
 
 
 def warn_of_ignored_fields(service: Service, vpc: Vpc | None = None) -> Iterator[Refusal]:
-    """Yield a warning for each field about external traffic that a Vpc ignores or treats differently."""
+    """Yield a warning for each field about external traffic that a Vpc ignores or treats differently. `vpc`
+    is the Service's Vpc, or None if that is unknown.
+    """
     spec = service.spec
     if service.vpc == DEFAULT_VPC:
         return
@@ -105,6 +107,7 @@ def ingress_backend_warning(objects: Objects, key: Key, ports: Set[int | str]) -
         is_in_vpc = service.vpc != DEFAULT_VPC and service.spec.type != "ExternalName"
     else:
         is_in_vpc = namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET)
+    # A name with this suffix is taken for the Service that a VpcEndpoint creates for ingress controllers.
     if not is_in_vpc or key.name.endswith(SERVICE_SUFFIX):
         return None
 
@@ -126,6 +129,7 @@ def _open_cluster_ports(objects: Objects, service: Service | None, namespace: Na
     subnets = [namespace_subnet] if namespace_subnet else []
     if service and (namespace_subnet is None or namespace_subnet.spec.vpc != service.vpc):
         subnets = objects.referring(Subnet, Key("Vpc", service.vpc))
+    # Nodes open a Subnet's `clusterPorts` only while its condition Routed is True.
     return {port for subnet in subnets if subnet.status.is_true(ROUTED) for port in subnet.spec.cluster_ports}
 
 

@@ -41,6 +41,7 @@ def validate_pod(
     yield from bandwidth.check_limits(new, old)
     if old is not None:
         yield from _check_immutable_annotations(new, old)
+        # This init container holds back a Pod that has started outside its Subnet, so it must stay as it is.
         if address_check.container_of(new.spec) != address_check.container_of(old.spec):
             cause = f"init container {address_check.NAME} cannot be changed"
             yield Refusal(cause, "name only your own containers, or delete the Pod and create it again")
@@ -57,7 +58,7 @@ def validate_pod(
     if refusal:
         # A Pod cannot wait for missing objects, because its spec cannot be mutated later.
         yield refusal._replace(waits=False)
-        return  # other refusals could name another tenant's Pods
+        return  # the Subnet may be another tenant's, and the rules below could name Pods in it
     if new.spec.host_network:
         for key in ("subnet", "address"):
             if new.metadata.annotation(key):
@@ -67,6 +68,7 @@ def validate_pod(
     subnet = objects.get(Subnet, new.subnet)
     if subnet is not None and subnet.spec.vpc != DEFAULT_VPC:
         yield from _refuse_host_ports(new, subnet)
+        # With strict tenancy, a Pod that bypasses the scheduler must still run on a node that has juneau.
         if new.spec.node_name and installation.restricts_placement:
             yield from _check_named_node(objects, new.spec.node_name)
     if subnet is not None and new.pinned_address:
@@ -74,6 +76,7 @@ def validate_pod(
 
 
 def _check_immutable_annotations(new: Pod, old: Pod) -> Iterator[Refusal]:
+    """Refuse a change of the annotations that have decided the Pod's Subnet, address and probe ports."""
     for key in ("subnet", "address", probe_ports.ANNOTATION):
         before = old.metadata.annotation(key)
         after = new.metadata.annotation(key)
@@ -86,7 +89,8 @@ def _check_immutable_annotations(new: Pod, old: Pod) -> Iterator[Refusal]:
 def _check_named_node(objects: Objects, name: str) -> Iterator[Refusal]:
     """Refuse a Pod that names a node without juneau, which would start it in the cluster network.
 
-    Such a Pod gets no Binding, which `webhooks.placement` would check.
+    Usually `webhooks.placement` checks the node when the scheduler binds a Pod to it. A Pod with
+    `spec.nodeName` bypasses the scheduler, so it is checked here.
     """
     node = objects.get(Node, name)
     if node is None or not has_juneau(objects, node):
@@ -151,6 +155,7 @@ def _advice_for_replica(new: Pod, holder: Resource) -> str:
         return ""
     if any(reference.uid == owner.uid for reference in holder.owners):
         return f"only one Pod of {owner.kind} {owner.name} can have it: run one at a time, or leave it out"
+    # In a rolling update, the two Pods have different ReplicaSets of the same Deployment.
     if _deployment_name(new) and _deployment_name(new) == _deployment_name(holder):
         strategy = "strategy.type: Recreate, or maxSurge: 0 with maxUnavailable: 1"
         return f"the old Pod must end first: give Deployment {_deployment_name(new)} {strategy}"
@@ -159,6 +164,7 @@ def _advice_for_replica(new: Pod, holder: Resource) -> str:
 
 def _deployment_name(pod: Pod) -> str:
     """Return the name of the Pod's Deployment, which its ReplicaSet's name begins with; "" if it has none."""
+    # A Deployment names each ReplicaSet DEPLOYMENT-HASH, and puts the same hash into this label of the Pods.
     suffix = f"-{pod.metadata.labels.get('pod-template-hash')}"
     for owner in pod.owners:
         if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
@@ -177,9 +183,10 @@ def _find_address_holder(objects: Objects, new: Pod, subnet: Subnet) -> Resource
     lease = objects.get(
         AllocationLease, generated_names.lease(generated_names.subnet_pool(subnet.name), value)
     )
+    # The lease's chain of owners leads to the object for which the address was allocated.
     holder = live_root_owner(objects, lease) if lease else None
     if isinstance(holder, Pod) and holder.releases_address:
-        return None
+        return None  # that Pod has ended, and no StatefulSet will recreate it
     own_interface = Key(NetworkInterface.__name__, generated_names.interface(new.name), new.namespace)
     if holder is not None and holder.key == own_interface:  # a StatefulSet keeps the address for this Pod
         return None

@@ -60,7 +60,7 @@ def validate_record(
             yield Refusal(cause, "write each source as an item of its own")
         elif source.pod_selector:
             yield from _check_pod_selector(f"{where}.podSelector.selector", source.pod_selector)
-    if old is None:
+    if old is None:  # the zone and the name are immutable
         yield from check_full_name(objects, new, installation)
         yield from _check_name_is_unique(objects, new)
 

@@ -115,8 +115,12 @@ def check_references(
         yield from _check_subnet_not_uninstalled(objects, subnet)
     for field, key in required:
         if new.namespaced and key.name == REVOKED and _is_revoked(objects, new.namespace):
-            continue  # the rules of tenancy name the cause
-        if key in old_targets or key in _BOOTSTRAP_OBJECTS or _is_usable_while_deleted(objects.at(key), new):
+            continue  # the name is no missing object but a revocation, which the rules of tenancy report
+        if key in old_targets:
+            continue  # a reference that has broken since must not block other changes of the object
+        if key in _BOOTSTRAP_OBJECTS:
+            continue  # Vpc and Subnet `default` are missing only until the controller has started
+        if _is_usable_while_deleted(objects.at(key), new):
             continue
         refusal = check_exists(objects, field, key, choices)
         if refusal is None:
@@ -132,7 +136,7 @@ def _check_vpc_not_deleted(objects: Objects, pod: Resource, subnet: Subnet) -> I
     key = Key("Vpc", subnet.spec.vpc)
     vpc = objects.at(key)
     if vpc is None or not vpc.is_deleted or subnet.is_deleted:
-        return
+        return  # `check_references` itself deals with a missing Vpc, and with a Subnet that is being deleted
     if not _is_usable_while_deleted(vpc, pod):
         # The message does not name the Vpc, because it may be another tenant's.
         yield key, Refusal(f"the Vpc of {subnet} is being deleted", "choose another Subnet", because=(key,))
@@ -141,10 +145,12 @@ def _check_vpc_not_deleted(objects: Objects, pod: Resource, subnet: Subnet) -> I
 def _check_subnet_not_uninstalled(objects: Objects, subnet: Subnet) -> Iterator[tuple[Key, Refusal]]:
     """Refuse a new Pod if Helm has deleted its Subnet, and all Pods there are ending.
 
-    Helm adopts objects that are still being deleted. So the Pod belongs to the next release of that name, and
-    would keep the earlier one's Vpc alive, with its storage key.
+    Suppose a Helm release is uninstalled and at once installed again. Helm then adopts the old objects that
+    are still being deleted. A Pod of the new release would keep the old Vpc alive, with the key to its stored
+    data.
     """
-    if not subnet.is_deleted or not helm_release(subnet) or is_from_git(subnet):
+    is_deleted_by_helm = subnet.is_deleted and helm_release(subnet) and not is_from_git(subnet)
+    if not is_deleted_by_helm:
         return
     if all(pod.is_deleted or pod.has_ended for pod in objects.referring(Pod, subnet)):
         hint = "wait until it is gone, and install or upgrade the release again"
@@ -174,6 +180,7 @@ def check_exists(objects: Objects, field: str, key: Key, choices: Choices = None
     """
     target = objects.at(key)
     if target is None:
+        # The object may be created later, so admission only warns (`waits`), with the hint `meanwhile`.
         candidates = choices(key.kind) if choices else objects.keys(BY_KIND[key.kind])
         alternatives = _suggest_alternatives(candidates)
         return Refusal(
@@ -219,7 +226,7 @@ def check_unknown_keys(new: Resource, old: Resource | None) -> Iterator[Refusal]
                 continue
             if known_keys:
                 hint = did_you_mean(key, known_keys)
-            elif key in known_labels:
+            elif key in known_labels:  # the kind has no annotations of juneau, but a label of this name
                 hint = "write it as a label"
             else:
                 hint = f"juneau reads none of a {new.kind}"

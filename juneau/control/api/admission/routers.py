@@ -17,7 +17,9 @@ from juneau.model.virtual_service_settings import InvalidSettings, read
 
 
 def check_routes(table: RouteTable) -> Iterator[Refusal]:
-    """Refuse the routes that could never have an effect."""
+    """Refuse `via.router` in a route of another type, and routes of the type `router` that could never have
+    an effect.
+    """
     for route in table.spec.routes:
         where = f"spec.routes: {route.dst}"
         if route.via.type != "router":
@@ -50,10 +52,10 @@ def warnings(objects: Objects, new: Resource, installation: Installation) -> Ite
         router_cidrs = [
             cidr for table in objects.referring(RouteTable, vpc) for cidr in _router_ranges(table)
         ]
-        if isinstance(new, Subnet):
+        if isinstance(new, Subnet):  # packets for the Subnet's own addresses never go to a router
             yield from _warn_of_shadowed_routes(router_cidrs, new.spec.cidr, new)
         yield from _warn_of_servers_behind_router(new, router_cidrs, installation)
-    elif isinstance(new, Service) and not new.awaited_subnet:
+    elif isinstance(new, Service) and not new.awaited_subnet:  # while it awaits a Subnet, its Vpc is unknown
         tables = objects.referring(RouteTable, new)
         if any(table.spec.vpc != new.vpc for table in tables):
             # The table may be another tenant's, so the warning does not name it.
@@ -73,6 +75,7 @@ def _route_table_warnings(
 
     for router in filter(None, (route.via.router for route in table.spec.routes)):
         service = objects.get(Service, router.name, router.namespace)
+        # The Vpc of a Service is unknown while the Service awaits a Subnet.
         if service and service.vpc != table.spec.vpc and not service.awaited_subnet:
             yield wrong_vpc_refusal(service, table.spec.vpc)
 
@@ -80,7 +83,8 @@ def _route_table_warnings(
     if vpc is None:
         return
     for cidr in router_cidrs:
-        # The ranges of a Vpc are disjoint, so one that contains `cidr` is the only one that overlaps it.
+        # The Subnets and endpoint pools of a Vpc do not overlap each other. So if one of them contains
+        # `cidr`, it is the only one that overlaps `cidr`, and checking the first is enough.
         if owned := next(iter(objects.ranges.overlapping(vpc.key, cidr)), None):
             yield from _warn_of_shadowed_routes([cidr], owned.cidr, owned.owner)
     if has_service_routing(vpc.spec):
@@ -129,11 +133,11 @@ def _configured_server_addresses(
     for service in installation.services:
         settings = owner.spec.virtual_services.get(service.name)
         if not settings or service.settings is None:
-            continue
+            continue  # the owner has no settings for the service, or the service has none of its own
         try:
             servers = read(service.settings, settings).named_servers()
         except InvalidSettings:  # another rule reports that
             continue
         for field, host, _ in servers:
-            with suppress(ValueError):  # a name, which the node resolves
+            with suppress(ValueError):  # skip a host name, because only the node knows its address
                 yield f"spec.virtualServices.{service.name}.{field}", IPv4Address(host)

@@ -60,15 +60,26 @@ class ExceededLimit(NamedTuple):
 
 
 def check_growth(objects: Objects, new: Document, old: Document | None) -> Iterator[Refusal]:
-    """Yield a refusal for the first limit that `new` exceeds by more than `old` did."""
+    """Yield a refusal for the first size limit that `new` exceeds. `old` is None for a creation.
+
+    An object may have been stored before a limit existed. It may stay above that limit, so that it can still
+    be edited, but it may not grow.
+    """
     for exceeded in exceeded_limits(objects, new, old):
-        if old is None or not is_limited(objects, old, old):
-            entries_before = 0  # an object that had no limits may not bring its excess along
-        else:
+        # Only an object to which the limits already applied may keep its excess. Otherwise an author could
+        # create a huge Service in the cluster network, which has no limits, and then move it into a Vpc.
+        if old is not None and _is_stored_object_limited(objects, old):
             entries_before = count_entries(exceeded.limit, old).entries
-        if exceeded.entries > entries_before:
-            yield Refusal(str(exceeded), exceeded.limit.hint)
-            return
+            if exceeded.entries <= entries_before:
+                continue
+        yield Refusal(str(exceeded), exceeded.limit.hint)
+        return
+
+
+def _is_stored_object_limited(objects: Objects, stored: Document) -> bool:
+    """Return whether the size limits apply to an object as it is stored."""
+    # Treat it as an update that changes nothing. As a creation, it would inherit its namespace's Subnet.
+    return is_limited(objects, new=stored, old=stored)
 
 
 def exceeded_limits(objects: Objects, new: Document, old: Document | None) -> Iterator[ExceededLimit]:
@@ -101,10 +112,12 @@ def count_entries(limit: Limit, document: Document) -> ExceededLimit:
 
 
 def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
-    """Return whether the size limits apply to `new`.
+    """Return whether the size limits apply to `new`. `old` is its previous version, or None for a creation.
 
     They do not apply to Vpc and Subnet `default`, to Pods and unshared Services of the cluster network, or to
     the NetworkPolicies of a namespace that has neither a label for another Subnet nor a NetworkInterface.
+
+    `new` has not been mutated yet, so this function predicts the Subnet or Vpc that mutation will give it.
     """
     metadata = _get_field(new, "metadata")
     name = _get_text(metadata, "name")
@@ -116,23 +129,26 @@ def is_limited(objects: Objects, new: Document, old: Document | None) -> bool:
             subnet = _get_annotation(new, "subnet")
             if not subnet:  # mutation will take it from the namespace, or in an update from the old Pod
                 subnet = namespace_subnet if old is None else _get_annotation(old, "subnet")
-            return subnet not in ("", DEFAULT_SUBNET) and not _get_field(
-                _get_field(new, "spec"), "hostNetwork"
-            )
+            return subnet not in ("", DEFAULT_SUBNET) and not _has_host_network(new)
         case "Service":
             vpc = _get_annotation(new, "vpc")
             if not vpc and namespace_subnet:
-                # Mutation will fill it in. For a new Service, the Subnet's name can stand for its Vpc here,
-                # because only Subnet `default` is in Vpc `default`.
+                # Mutation will take the Vpc from the namespace's Subnet, or in an update from the old
+                # Service. We only need to know whether that Vpc is `default`. The Subnet's name tells that
+                # too, because Subnet `default` is the only one in Vpc `default`.
                 vpc = namespace_subnet if old is None else _get_annotation(old, "vpc")
             return vpc not in ("", DEFAULT_VPC) or policy.is_shared(_get_annotation(new, "shared-service"))
         case "NetworkPolicy":
-            return namespace_subnet not in ("", DEFAULT_SUBNET) or objects.has_inside(
-                NetworkInterface, namespace_name
-            )
+            is_namespace_in_subnet = namespace_subnet not in ("", DEFAULT_SUBNET)
+            # Even without the label, single Pods may have chosen a Subnet. Each has a NetworkInterface.
+            return is_namespace_in_subnet or objects.has_inside(NetworkInterface, namespace_name)
         case "Vpc" | "Subnet":
             return name != DEFAULT_VPC
-    return True
+    return True  # the limits of all other kinds always apply
+
+
+def _has_host_network(pod: Document) -> bool:
+    return bool(_get_field(_get_field(pod, "spec"), "hostNetwork"))
 
 
 def _lengths_at(document: Document, path: str) -> list[int]:
@@ -145,6 +161,7 @@ def _lengths_at(document: Document, path: str) -> list[int]:
         text = _get_annotation(document, path.removeprefix(_ANNOTATION))
         return [text.count(",") + 1] if text else []
 
+    # Follow the path one step at a time. A step with `[]` can turn one value into many.
     values: list[Any] = [document]
     for step in path.split("."):
         if step == "**":
@@ -203,6 +220,7 @@ def check_quotas(objects: Objects, new: Resource, old: Resource | None) -> Itera
     match new:
         case NetworkPolicy() if is_limited(objects, new, old):
             yield from check_policy_limits(objects, new, old if isinstance(old, NetworkPolicy) else None)
+        # The parent of these kinds is immutable, so only a creation can add to its count.
         case DNSRecord() if old is None:
             yield from _check_quota_per_parent(objects, new, Key("DNSZone", new.spec.zone))
         case DNSZone() | TransitGatewayAttachment() if old is None:
@@ -213,6 +231,7 @@ def check_quotas(objects: Objects, new: Resource, old: Resource | None) -> Itera
 
 def _check_quota_per_parent(objects: Objects, new: Resource, parent: Key) -> Iterator[Refusal]:
     """Refuse a new object if `parent`, such as its Vpc, already has the most objects of this kind."""
+    # QUOTAS has exactly one entry for this kind and the kind of its parent.
     (limit,) = (quota.most for quota in QUOTAS if quota.kind == new.kind and quota.parent == parent.kind)
     count = objects.count_referring(type(new), parent)
     if count >= limit:
@@ -245,7 +264,8 @@ def _check_route_quotas(
         hint = "let Subnets share RouteTables"
         yield Refusal(f"{cause}: {subnets * tables} routes, allowed {ROUTES_PER_VPC}", hint)
 
-    # The same for the tables of TransitGateways. One that several attachments use counts once.
+    # A TransitGatewayRouteTable that the Vpc uses can also have a route to each Subnet, so the same rule
+    # applies to these tables. A table that several attachments use counts once.
     tables_by_attachment = {
         attachment.name: attachment.tables for attachment in objects.referring(TransitGatewayAttachment, vpc)
     }

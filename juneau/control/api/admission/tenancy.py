@@ -54,6 +54,7 @@ def check_vpc_access(
         return _revoked_refusal(namespace)
 
     if vpc_name == DEFAULT_VPC:
+        # The cluster network is closed only with strict tenancy, to namespaces that are assigned to a Subnet.
         if not (tenancy.strict and namespace.is_confined):
             return None
         cause = f"{namespace} may not use Vpc {DEFAULT_VPC}, the cluster network"
@@ -76,6 +77,7 @@ def check_vpc_access(
     if namespace.is_confined:
         because.append(Key("Subnet", namespace.subnet))
     hint = f"select it in {_FIELD} of {vpc_label}, or give it the label {ANNOTATION}subnet"
+    # If the Subnet in the label is missing, it may yet be created in this Vpc, so the object only waits.
     subnet_may_follow = namespace.is_confined and own_subnet is None
     return Refusal(f"{namespace} may not use {vpc_label}", hint, tuple(because), waits=subnet_may_follow)
 
@@ -122,7 +124,7 @@ def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: 
     if refusal:
         return
     vpc = Key("Vpc", own_subnet.spec.vpc)
-    if kind == "Vpc" and objects.at(vpc):
+    if kind == "Vpc" and objects.at(vpc):  # a Subnet may have been created before its Vpc
         yield vpc
     elif kind == "Subnet":
         for subnet in objects.referring(Subnet, vpc):
@@ -177,7 +179,7 @@ def namespace_of(objects: Objects, resource: Resource) -> Namespace:
 def check_service_access(objects: Objects, service: Service, tenancy: Tenancy) -> Refusal | None:
     """Return why a Service may not be in the Vpc that it names, or None if it may."""
     if service.is_api_server and service.vpc == DEFAULT_VPC:
-        return None
+        return None  # the API server's Service belongs in the cluster network, whatever its namespace may use
     return check_vpc_access(objects, namespace_of(objects, service), service.vpc, tenancy)
 
 
@@ -199,9 +201,9 @@ def check_backend_access(
     try:
         address = IPv4Network(backend.addresses[0])
     except (IndexError, ValueError):
-        return None
+        return None  # it has no IPv4 address, so it is in no Subnet
     for owned in objects.ranges.overlapping(Key("Vpc", service.vpc), address):
-        if not owned.is_pool:
+        if not owned.is_pool:  # a Vpc's ranges are Subnets or endpoint pools, and only Subnets have selectors
             namespace = namespace_of(objects, service)
             return check_subnet_access(
                 objects, namespace, owned.owner.name, tenancy, shown_as="the Subnet of this address"

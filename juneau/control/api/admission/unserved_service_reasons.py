@@ -31,7 +31,8 @@ def find_problems(
     refusal = tenancy.check_service_access(objects, service, installation.tenancy)
     if refusal:
         yield "NamespaceNotAllowed", refusal
-        return
+        return  # the Service is not served at all, so its other problems do not matter
+    # A Service that only names the router of some routes is never called, so it needs no Service routing.
     if not policy.has_service_routing(vpc.spec) and not is_only_for_routes(objects, service):
         cause = f"{vpc} has no Service routing, so its Pods can neither resolve nor call this Service"
         yield "ServiceRoutingDisabled", Refusal(cause, policy.routing_advice(vpc.name), because=(vpc.key,))

@@ -31,7 +31,7 @@ def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Install
         refusals = list(_check_service_settings(new, name, installation, vpc_settings))
         if refusals:
             yield from refusals
-            continue
+            continue  # the Vpc's settings are invalid by themselves, so its Subnets need no check
         if old is None:
             continue  # the controller checks the Subnets that were created before their Vpc
 
@@ -40,7 +40,7 @@ def check_vpc(objects: Objects, new: Vpc, old: Vpc | None, installation: Install
             subnet_settings = subnet.spec.virtual_services.get(name)
             if not subnet_settings:
                 continue
-            # Leave out the Subnet's long lists, which were checked when they were written.
+            # The Subnet's long lists were checked when they were written, so empty them to save that work.
             shortened = subnet_settings | {key: [] for key in long_lists(model, subnet_settings)}
             for refusal in _check_service_settings(new, name, installation, vpc_settings, shortened):
                 yield Refusal(f"with those of {subnet}: {refusal.cause}", refusal.hint, because=(subnet.key,))

@@ -25,10 +25,11 @@ def check_key_is_unique(objects: Objects, new: Vpc, old: Vpc | None) -> Iterator
     """Refuse a new Vpc whose annotation has the storage key of another Vpc, and so would share its data."""
     key = recorded_key(new)
     if old is not None or not key:
-        return
+        return  # an update keeps its key, and a Vpc without a recorded key uses its own uid
 
     for other in objects.all(Vpc):
-        # A restore creates thousands of Vpcs, so compute checksums only for those that may match.
+        # A Vpc's key is its uid, or the one in its annotation. `key_of` verifies a checksum, and a restore
+        # creates thousands of Vpcs, so call it only for those that pass this cheap test.
         may_match = key == other.metadata.uid or key in other.metadata.annotations.get(RECORD, "")
         if may_match and other.name != new.name and key_of(other) == key:
             cause = f"annotation {RECORD}: {other} has this storage key"

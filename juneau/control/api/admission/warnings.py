@@ -94,11 +94,12 @@ def _kind_specific_warnings(
             yield from copied_pod_warnings.warn_of_copied_settings(objects, written, mutated, installation)
             yield from caller_addresses.backend_warnings(objects, mutated, subject="it is")
         case Pod(), Pod() if isinstance(old, Pod) and address_check.has_other_image(written, old):
+            # Mutation has undone the change of that image, so tell the author.
             cause = f"init container {address_check.NAME} keeps its image"
             yield Refusal(cause, "new Pods get the one in the chart's value initImage")
         case Service(), Service():
             yield from _service_warnings(objects, written, mutated, old, installation)
-        case _, ClusterNetworkPolicy():
+        case _, ClusterNetworkPolicy():  # shortfalls are the parts of a policy that juneau does not honour
             yield from map(Refusal, cluster_policy_of(mutated).shortfalls)
         case _, NetworkPolicy():
             yield from map(Refusal, unenforced_part_messages(mutated))
@@ -113,6 +114,7 @@ def _kind_specific_warnings(
             yield from nat_gateways.warn_of_ineffective_cidrs(mutated, installation)
             yield from nat_gateways.warn_of_untrusted_upstreams(objects, mutated)
         case _, Vpc() if mutated.name == DEFAULT_VPC and mutated.spec.endpoint_pool:
+            # This pool's addresses are in the cluster network, beside those of ordinary Pods and nodes.
             for cidr in mutated.spec.endpoint_pool.cidrs:
                 yield from cluster_cidrs.check_pod_and_node_overlap(
                     objects, "endpoint pool", cidr, installation
@@ -152,6 +154,7 @@ def _warn_of_ineffective_label(resource: Pod | Service) -> Iterator[Refusal]:
         return
     if labels.get(f"{ANNOTATION}vpc") not in (None, resource.vpc):
         yield warning("vpc", f"Vpc {resource.vpc}", annotation="vpc")
+    # A Service has no Subnet. If it is in the cluster network, that label was probably meant to move it.
     if f"{ANNOTATION}subnet" in labels and resource.vpc == DEFAULT_VPC:
         yield warning("subnet", f"Vpc {resource.vpc}", annotation="vpc")
 
@@ -180,9 +183,9 @@ def _pod_warnings(objects: Objects, written: Pod, mutated: Pod) -> Iterator[Refu
 
     # The kubelet calls probes from the node's network, which has no route into the Vpc.
     for host in probe_finder.explicit_hosts(mutated.to_json().get("spec", {})):
-        with suppress(ValueError):  # a name, which the node resolves
+        with suppress(ValueError):  # skip a host name, because only the node knows its address
             for owned in objects.ranges.overlapping(Key("Vpc", subnet.spec.vpc), IPv4Network(host)):
-                vpc = Key("Vpc", owned.vpc)  # the Subnet may be another tenant's
+                vpc = Key("Vpc", owned.vpc)  # do not name the Subnet, which may be another tenant's
                 cause = f"a probe or hook names host {host}, but the kubelet cannot call addresses of {vpc}"
                 yield Refusal(cause, "leave host out to call the Pod itself, or use exec")
 
@@ -223,11 +226,14 @@ def _warn_of_omitted_vpc_annotation(
     """Warn if an update omits the Service's Vpc annotation, as a reapplied manifest does, and the Service
     thereby moves to the cluster network or stays in a Vpc other than that of its namespace.
     """
-    if written.metadata.annotation("vpc") or old.vpc == DEFAULT_VPC or old.awaited_subnet:
+    was_in_known_vpc = old.vpc != DEFAULT_VPC and not old.awaited_subnet
+    if written.metadata.annotation("vpc") or not was_in_known_vpc:
         return
     hint = f"to choose its Vpc, write the annotation {ANNOTATION}vpc"
     namespace = objects.get(Namespace, mutated.namespace)
     subnet = objects.get(Subnet, namespace.subnet) if namespace else None
+    # Mutation restores the old annotation only if the namespace has the label `subnet`. Otherwise the Service
+    # is left without one, which means the cluster network.
     if mutated.vpc != old.vpc:
         yield Refusal(f"it moves from Vpc {old.vpc} to the cluster network", hint)
     elif subnet is None or subnet.spec.vpc != mutated.vpc:
@@ -239,7 +245,7 @@ def _namespace_warnings(objects: Objects, namespace: Namespace) -> Iterator[Refu
     another Vpc than its new Pods.
     """
     if namespace.subnet == REVOKED:
-        return
+        return  # this value names no Subnet: an operator denies the namespace every Vpc on purpose
     key = Key("Subnet", namespace.subnet or DEFAULT_SUBNET)
     if key.name != DEFAULT_SUBNET:
         missing = check_exists(objects, f"label {ANNOTATION}subnet", key)

@@ -52,6 +52,7 @@ def is_lease(lease: AllocationLease) -> bool:
     """Return whether an AllocationLease marks a valid caller range, and not a value of an ordinary pool."""
     if lease.spec.pool_ref.name != POOL:
         return False
+    # The lease stores only the first address of the range.
     return _parse_caller_range(f"{lease.spec.value.ip}/{RANGE_PREFIX}") is not None
 
 
@@ -69,6 +70,7 @@ def new_lease(vpc: Vpc, cidr: IPv4Network) -> AllocationLease:
     """Return an AllocationLease, not yet stored, that marks `cidr` as the caller range of `vpc`."""
     value = AllocationValue(ip=str(cidr.network_address))
     metadata = ObjectMeta(name=generated_names.lease(POOL, value), annotations={f"{ANNOTATION}vpc": vpc.name})
+    # No such claim exists. The reference lets the index find all leases of Vpcs with this name.
     claim = ClaimReference(name=_placeholder_claim_key(vpc.name).name, uid=vpc.metadata.uid)
     spec = AllocationLeaseSpec(pool_ref=PoolReference(name=POOL), value=value, claim_ref=claim)
     return AllocationLease(metadata=metadata, spec=spec)
@@ -147,8 +149,10 @@ def find_longest_released_lease(
         if condition is None or condition.status != "True":
             continue
         released_at = condition.last_transition_time
-        if released_at is None or now - released_at < REUSE_DELAY or not is_lease(lease):
+        if released_at is None or now - released_at < REUSE_DELAY:
             continue
+        if not is_lease(lease):
+            continue  # its value is not a valid caller range
         if _is_usable(range_in(lease), installation) and not is_held(objects, lease):
             released.append((released_at, lease))
     if not released:

@@ -54,7 +54,7 @@ def cluster_policy_of(policy: ClusterNetworkPolicy) -> ClusterPolicy:
         subject = _convert_pod_selection(spec.subject)
     except (ValueError, _Unsupported):
         # We cannot tell which Pods are meant. So select all Pods, and drop the rules that would allow
-        # traffic.
+        # traffic. An unknown tier counts as Admin, which is evaluated first.
         reader.shortfalls.append("the tier or subject is not supported, so its Deny rules apply to all Pods")
         tier = Tier.BASELINE if spec.tier == Tier.BASELINE else Tier.ADMIN
         subject = PodSelection(EVERYTHING, EVERYTHING)
@@ -93,13 +93,15 @@ class _RuleReader:
                 try:
                     yield self._convert_rule(written, title, direction)
                 except _Unsupported as error:
-                    # Fail closed, as the API prescribes for unknown peers.
+                    # Fail closed, as the API prescribes for unknown peers: an Accept rule is dropped, and a
+                    # Deny or Pass rule is replaced by one that denies everything.
                     effect = "matches nothing" if written.action == Action.ACCEPT else "denies everything"
                     self.shortfalls.append(f"in a Subnet, {rule_label} {effect}: {error} is not supported")
                     if written.action != Action.ACCEPT:
                         yield make_deny_all_rule(title, direction)
 
-                # BPF does not read the ports of SCTP, so such a rule fails closed too.
+                # BPF does not read the ports of SCTP, so the converted rule fails closed for them. Tell the
+                # author what that means for this action.
                 if any(protocol.sctp for protocol in written.protocols or ()):
                     if written.action == Action.PASS:
                         effect = "may match any"
@@ -117,7 +119,7 @@ class _RuleReader:
             raise _Unsupported(f"the action {written.action!r}")
         rule = ClusterRule(title, direction, Action(written.action))
 
-        if written.protocols:
+        if written.protocols:  # without them, the rule keeps its default, which matches all ports
             port_prefixes: list[Prefix] = []
             port_names = []
             for protocol in written.protocols:
@@ -135,7 +137,7 @@ class _RuleReader:
                     rule = rule._replace(nodes=(*rule.nodes, _convert_selector(nodes)))
                 case ClusterEgressPeer(domain_names=tuple(peer_names)):
                     domain_names += peer_names
-                case _:
+                case _:  # a peer of namespaces or Pods; an unknown type raises _Unsupported
                     rule = rule._replace(pods=(*rule.pods, _convert_pod_selection(peer)))
 
         if domain_names:
@@ -215,6 +217,7 @@ def _protocol_prefixes(entry: ClusterProtocol, action: Action) -> Iterator[Prefi
     if action is Action.DENY:
         yield _ALL_SCTP
     elif action is Action.PASS:
+        # A port name may also stand for a TCP or UDP port of a Pod whose named ports are not known.
         protocols = (SCTP,) if entry.sctp else (SCTP, Protocol.TCP, Protocol.UDP)
         yield from ((unknown_port(protocol), 32) for protocol in protocols)
 
@@ -230,7 +233,7 @@ def _port_prefixes(protocol: Protocol, transport: ClusterTransport) -> Iterator[
         first = port.range.start
         last = port.range.end
     else:
-        first = last = port.number or 0
+        first = last = port.number or 0  # a missing number fails the check below
     if not 1 <= first <= last <= 65535:
         raise _Unsupported("a destinationPort")
     return split_into_prefixes(port_number(protocol, first), port_number(protocol, last), bits=32)

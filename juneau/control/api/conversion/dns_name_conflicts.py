@@ -81,7 +81,8 @@ async def resolve_record(objects: Objects, record: DNSRecord, vpc: str) -> list[
     async with aclosing(_selected_pod_addresses(objects, record.pod_selectors, vpc)) as pod_addresses:
         async for address in pod_addresses:
             addresses.add(address)
-            if len(addresses) > MAX_ADDRESSES:  # to count them all, each new Pod would cost a pass over all
+            # Stop at the limit. Otherwise each new Pod would cost a pass over all selected Pods.
+            if len(addresses) > MAX_ADDRESSES:
                 break
     if len(addresses) > MAX_ADDRESSES:
         hint = "use several records, or select fewer Pods"

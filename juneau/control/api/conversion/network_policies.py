@@ -127,6 +127,7 @@ class _LazyPolicyBody:
                     f"in a Subnet it allows nothing, because the operator {expression.operator!r} is unknown"
                 )
 
+        # Only some size limits disable a stored policy. Above the others, it is still enforced.
         for limit_name, message in exceeded_limits(self._size):
             if limit_name in _HARD_LIMITS:
                 return f"in a Subnet it allows nothing, because {message}"
@@ -216,6 +217,7 @@ def range_of(cidr: str) -> tuple[int, int] | None:
     *octets, prefix_length = map(int, match.groups())
     if max(octets) > 255 or prefix_length > 32:
         return None
+    # Host bits may be set in the text, so clear them for the first address, and set them for the last.
     address = int.from_bytes(bytes(octets), "big")
     host_mask = (1 << (32 - prefix_length)) - 1
     return address & ~host_mask, address | host_mask
@@ -225,6 +227,7 @@ def selector_of(selector: PolicySelector) -> Selector:
     """Convert a selector. Its requirements are sorted, so that selectors that differ only in their order are
     equal.
     """
+    # An entry of `matchLabels` means the same as an `In` expression with one value.
     requirements = {Requirement(key, "In", (value,)) for key, value in selector.match_labels.items()}
     requirements |= {
         Requirement(r.key, r.operator, tuple(sorted(r.values))) for r in selector.match_expressions

@@ -62,7 +62,8 @@ def size_of(policy: NetworkPolicy) -> PolicySize:
                 items += _count_selector_items(peer.pod_selector) + _count_selector_items(
                     peer.namespace_selector
                 )
-    return PolicySize(items + exceptions, exceptions, selectors, pairs)
+    # The CIDRs in `except` have a limit of their own, and also count as list items.
+    return PolicySize(items=items + exceptions, exceptions=exceptions, selectors=selectors, pairs=pairs)
 
 
 def exceeded_limits(size: PolicySize, before: PolicySize | None = None) -> Iterator[tuple[str, str]]:

@@ -103,10 +103,12 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
     """
     key = claim.spec.resource_ref.key
     attribute = claim.spec.attribute
-    if key.kind not in BY_KIND:
+    if key.kind not in BY_KIND:  # juneau does not watch this kind, so it cannot look the object up
         return ""
     match objects.at(key):
         case VpcEndpoint() as endpoint if attribute == "status.address":
+            # After a restore, only the annotation has the address. Users may edit it, so its length is
+            # limited.
             return endpoint.status.address or endpoint.metadata.annotation(ALLOCATED)[:_MAX_ADDRESS_LENGTH]
         case NetworkInterface(status=status) if status.address:
             return status.address
@@ -118,9 +120,11 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
             if pod is not None and pod.metadata.uid == spec.pod_ref.uid and has_address_in(pod, subnet):
                 # The Pod still runs, but its earlier interface was deleted, or is not in a snapshot of etcd.
                 return pod.status.pod_ip
+            # The Subnet's annotation records the addresses of StatefulSet Pods for a restore.
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
         case Subnet() as subnet if attribute.startswith(SERVICE_FIELD):
-            for service in subnet.status.services:  # it may have had a fixed offset, which is not recorded
+            # Try the status first, because the annotation lacks an address that came from a fixed offset.
+            for service in subnet.status.services:
                 if SERVICE_FIELD + service.name == attribute:
                     return service.address
             return record_of(subnet).by_holder.get(_holder_name(key, attribute), "")
@@ -130,7 +134,7 @@ def earlier_address(objects: Objects, claim: AllocationClaim) -> str:
 def has_address_in(pod: Pod, subnet: Subnet) -> bool:
     try:
         return IPv4Address(pod.status.pod_ip) in subnet.spec.cidr
-    except ValueError:
+    except ValueError:  # the Pod has no address yet, or it is IPv6
         return False
 
 
@@ -146,6 +150,7 @@ def _pool_owner_name(pool: AllocationPool, pool_name: Callable[[str], str]) -> s
     else:
         pool_name_prefix = pool_name("")
         name = pool.name.removeprefix(pool_name_prefix)
+    # The pool is of the wanted type only if this owner's pool would have exactly its name.
     return name if pool.name == pool_name(name) else ""
 
 
@@ -168,6 +173,7 @@ def is_reserved(objects: Objects, pool: AllocationPool, address: str) -> bool:
     subnet = subnet_of(objects, pool)
     if subnet:
         return address in record_of(subnet).addresses
+    # The pool is no Subnet's, so it may be the endpoint pool of a Vpc.
     return bool(objects.endpoints_at(_pool_owner_name(pool, generated_names.endpoint_pool), address))
 
 

@@ -22,7 +22,8 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
 
     flow_log = spec.flow_log or "None"
     if flow_log not in get_args(FlowLogMode):
-        flow_log = "DenialsAndEgress"  # a later release's mode: an audit must not lose records
+        # A later release has written this mode. Log as much as we can, so that an audit loses no records.
+        flow_log = "DenialsAndEgress"
 
     return Vpc(
         vpc.name,
@@ -38,6 +39,7 @@ def vpc_of(vpc: res.Vpc) -> Vpc | None:
         uid=vpc.metadata.uid,
         caller_addresses=spec.caller_addresses and vpc.name != DEFAULT_VPC,
         caller_range=next(iter(vpc.status.caller_ranges), None),
+        # The storage key is the Vpc's first uid, which differs from its uid only after a restore.
         original_uid="" if storage_key == vpc.metadata.uid else storage_key,
         bandwidth=bandwidth_of(vpc),
         routed_cidrs=spec.routed_cidrs,

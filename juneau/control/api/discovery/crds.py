@@ -36,8 +36,9 @@ def crd_files() -> dict[str, str]:
 def crd(kind: type[CustomResource]) -> dict[str, Any]:
     """Return the CustomResourceDefinition of `kind`."""
     structure = schema(kind)
-    # Helm 4 and Flux take an object without a status for ready. Their wait would end too early, or fail
-    # when the controller's first status says otherwise.
+    # Helm 4 and Flux take an object without a status for ready, so they would stop waiting too early, or fail
+    # when the controller's first status says otherwise. So each kind that reports readiness gets a default
+    # status, which shows that no controller has seen the object yet.
     if any(column.title == "Ready" for column in kind.columns):
         structure["properties"]["status"]["default"] = {"observedGeneration": 0}
 
@@ -49,6 +50,7 @@ def crd(kind: type[CustomResource]) -> dict[str, Any]:
         "additionalPrinterColumns": [_printer_column(column) for column in kind.columns],
         "schema": {"openAPIV3Schema": _without_empty_properties(structure)},
     }
+    # Let clients filter lists and watches by these fields, if the kind has them.
     selectable_fields = [
         name for name in ("vpc", "nodeName") if name in structure["properties"]["spec"]["properties"]
     ]
@@ -124,7 +126,8 @@ class _Structural(GenerateJsonSchema):
         json_schema = super().model_schema(schema)
         for name, field in model.model_fields.items():
             field_schema = json_schema["properties"][field.alias or name]
-            # CelRules have put these descriptions on the field and on its items.
+            # A validation rule (CelRule) may have put a note on the field or on its items. Append these notes
+            # to the field's docstring.
             field_note = field_schema.pop("description", "")
             items_note = field_schema.get("items", {}).pop("description", "")
             field_schema["description"] = " ".join(
@@ -132,6 +135,7 @@ class _Structural(GenerateJsonSchema):
             )
         if "description" in json_schema:
             json_schema["description"] = _one_line(json_schema["description"])
+        # A CRD may not have `additionalProperties` beside `properties`. The title is just the class name.
         return {
             key: value for key, value in json_schema.items() if key not in ("title", "additionalProperties")
         }
@@ -181,7 +185,7 @@ def _field_docstring(model: type[Any], field: str) -> str:
     none.
     """
     for cls in model.__mro__:
-        if cls is BaseModel:
+        if cls is BaseModel:  # pydantic's own classes declare none of the fields
             break
         docstring = _field_docstrings_in(cls.__module__).get((cls.__name__, field))
         if docstring:

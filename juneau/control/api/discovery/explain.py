@@ -42,6 +42,7 @@ def explain(path: str, services: Sequence[InstalledService] = ()) -> str:
             service.name: _service_settings_schema(service, requested_service) for service in services
         }
 
+    # Descend along the path to the requested field.
     field_schema = kind_schema
     for depth, field in enumerate(fields):
         children = _properties(field_schema)

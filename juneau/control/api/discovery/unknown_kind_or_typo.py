@@ -47,6 +47,7 @@ def diagnose_unknown_kind(version: object, kind: object) -> tuple[str, str] | No
     is_kind_of_kubernetes = kind in _UNREAD_KINDS_BY_GROUP.get(group, "").split()
     if _VERSION.fullmatch(group_version) and (is_kind_of_kubernetes or _is_third_party_group(group)):
         return None
+    # These two kinds are no typos, but features that juneau lacks, so name their replacement.
     if "juneau" in group and kind in ("SecurityGroup", "NetworkACL"):
         return f"{kind} is not supported", "use a NetworkPolicy or a ClusterNetworkPolicy"
     return _diagnose_typo(version, group, kind)
@@ -58,6 +59,7 @@ def _diagnose_typo(version: object, group: str, kind: object) -> tuple[str, str]
     right_versions = [read_version for read_version, read_kind in READ if read_kind == kind]
     if right_versions:
         return f"apiVersion {version} has no kind {kind}", f"write apiVersion: {right_versions[0]}"
+    # The same holds for a kind of Kubernetes that juneau does not read.
     right_groups = [name for name, kinds in _UNREAD_KINDS_BY_GROUP.items() if kind in kinds.split()]
     if right_groups:
         right_version = f"{right_groups[-1]}/v1".removeprefix("/")  # the core group has no name

@@ -92,6 +92,7 @@ class CidrIndex:
         """Yield the CIDRs of all Vpcs that overlap `cidr`."""
         # Only a cluster with `routedCIDRs` needs this index, so it is built at its first use.
         if self._cidrs_of_all_vpcs is None:
+            # A CIDR may be indexed at several places, but adding it again changes nothing.
             self._cidrs_of_all_vpcs = _SortedCidrs()
             for cidrs in self._by_place.values():
                 for sort_key, owned in cidrs.by_sort_key.items():
@@ -141,6 +142,7 @@ class _SortedCidrs:
             if _SHORTEST_PREFIX <= length < cidr.prefixlen:
                 host_bits = 32 - length
                 network_address = (first_address >> host_bits) << host_bits
+                # Several owners may have exactly this network, so search for a range of keys.
                 yield from self._between((network_address, length), (network_address, length + 1))
 
     def _between(self, low: tuple[int, int], high: tuple[int, int]) -> Iterator[OwnedCidr]:

@@ -48,6 +48,7 @@ def blocking_users(objects: Objects, target: Resource) -> Iterator[tuple[Referen
     if type(target) not in PROTECTED:
         return
     for reference in REFERENCES:
+        # Only a reference with the effect "refuse" forbids the deletion of its target.
         if reference.effect == "refuse" and isinstance(target, reference.target):
             for user in objects.referring(reference.kind, target):
                 if not user.is_owned_by(target):
@@ -81,6 +82,7 @@ def is_from_git(resource: Resource) -> bool:
     """
     if any(key in resource.metadata.labels for key in (*_FLUX_LABELS, _ARGO_LABEL)):
         return True
+    # Argo CD's tracking id has the form APPLICATION:GROUP/KIND:NAMESPACE/NAME.
     tracking_id = resource.metadata.annotations.get(_ARGO_ID, "")
     return f":{GROUP}/{resource.kind}:" in tracking_id and tracking_id.endswith(f"/{resource.name}")
 
@@ -129,6 +131,6 @@ def live_root_owner(objects: Objects, resource: Resource) -> Resource | None:
             Key(reference.kind, reference.name, namespace if is_namespaced(reference.kind) else "")
         )
         if stored_owner is None or stored_owner.metadata.uid != reference.uid:
-            return None
+            return None  # the owner is gone, even if another object now has its name
         resource = stored_owner
-    return resource
+    return resource  # tenants can write very long chains of owners, or cycles, so the search stops here

@@ -199,11 +199,10 @@ class Objects:
         candidates = dict(self._records_by_selector.get((pod.namespace,), {}))
         for label, value in pod.metadata.labels.items():
             candidates |= self._records_by_selector.get((pod.namespace, label, value), {})
+        are_too_many_to_check = len(candidates) > _MAX_EVALUATED_RECORDS
         for key in candidates:
             record = cast("DNSRecord", self._objects[DNSRecord][key])
-            if len(candidates) > _MAX_EVALUATED_RECORDS or any(
-                source.selects(pod) for source in record.pod_selectors
-            ):
+            if are_too_many_to_check or any(source.selects(pod) for source in record.pod_selectors):
                 yield record
 
     def put(self, resource: Resource) -> Resource | None:

@@ -28,8 +28,9 @@ def active_pod(objects: Objects, service: Service) -> Key | None:
     if there is no such Pod, so that the packets are dropped.
     """
     if has_too_many_endpoints(objects, service):
-        return None
+        return None  # nodes choose no router for such a Service
 
+    # As on the nodes, a ready Pod wins over a draining one, and then the lowest address wins.
     ranked = [
         (preference(address, is_ready=endpoint.is_ready), name)
         for endpoint, name, address in _pod_endpoints_in_vpc(objects, service)
@@ -50,7 +51,7 @@ def _pod_endpoints_in_vpc(objects: Objects, service: Service) -> Iterator[tuple[
                 continue
             try:
                 address = IPv4Address(endpoint.addresses[0])
-            except (IndexError, ValueError):  # users can write EndpointSlices
+            except (IndexError, ValueError):  # a slice that a user wrote may lack a valid address
                 continue
             containing_cidrs = objects.ranges.overlapping(Key("Vpc", service.vpc), IPv4Network(address))
             is_in_subnet = any(not owned.is_pool for owned in containing_cidrs)

@@ -44,7 +44,8 @@ def _find_vpc_or_gateway(objects: Objects, key: Key) -> Key | None:
         if key.kind in ("Vpc", "TransitGateway"):
             return key
         resource = objects.at(key) if key.kind in _KINDS else None
-        if resource is None and key.kind == "Pod":  # of other nodes' Pods, a node has only the interfaces
+        if resource is None and key.kind == "Pod":
+            # A node does not watch the Pods of other nodes, but their NetworkInterfaces name the Subnet too.
             resource = next(iter(objects.referring(res.NetworkInterface, key)), None)
         parent = _parent_key(resource) if resource else None
         if parent is None:
@@ -79,6 +80,7 @@ def _parent_key(resource: Resource) -> Key | None:
     required_target = next((key for reference, key in referenced_keys(resource) if reference.required), None)
     if required_target:
         return required_target
+    # Owners are followed only for juneau's own kinds.
     owner = next(iter(resource.owners), None)
     if owner is None or not isinstance(resource, res.CustomResource):
         return None

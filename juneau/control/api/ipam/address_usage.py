@@ -38,10 +38,14 @@ def availability_condition(owner: Subnet | Vpc, usage: AddressUsage) -> Conditio
 
 
 def differs_much(shown: AddressUsage | None, actual: AddressUsage | None) -> bool:
-    """Return whether the counts that a status shows would mislead its reader."""
+    """Return whether the address counts that a status shows (`shown`) are so far from the `actual` ones that
+    they would mislead its reader. None stands for no counts.
+    """
     if shown is None or actual is None:
         return shown != actual
     capacity = actual.used + actual.free
+    # The difference must be large both as a share of the pool and as a number. By the share alone, each new
+    # Pod of a small Subnet would be a large difference.
     return abs(actual.free - shown.free) >= max(_LARGE_SHARE * capacity, _LARGE_COUNT)
 
 

@@ -17,6 +17,7 @@ class PoolValues:
     """
 
     def __init__(self, spec: AllocationPoolSpec) -> None:
+        """Read the ranges of a pool of addresses or of numbers. Addresses are kept as numbers too."""
         self._is_ip = spec.type == "ip"
         self._ranges: list[tuple[int, int]] = []
         """The first and the last value of each range."""
@@ -45,7 +46,7 @@ class PoolValues:
             if position <= last - first:
                 value = first + position
                 return None if value in self._excluded else self._to_value(value)
-            position -= last - first + 1
+            position -= last - first + 1  # skip this range, and count from the start of the next
         raise IndexError(position)
 
     def position(self, value: AllocationValue) -> int | None:

@@ -107,14 +107,16 @@ def find_received_null_allowlists(
     if old and getattr(old, "spec", None) == getattr(new, "spec", None):
         return []  # the author was warned when this spec was written
 
-    # The API server prunes most nulls, but `kubectl apply` keeps them in its copy of the manifest.
+    # The API server prunes most nulls, but `kubectl apply` keeps them in its copy of the manifest. So search
+    # that copy instead, if it comes from this request, and if it is valid JSON.
     last_applied = new.metadata.annotations.get(LAST_APPLIED, "")
     is_from_earlier_apply = old is not None and old.metadata.annotations.get(LAST_APPLIED) == last_applied
     if "null" in last_applied and not is_from_earlier_apply:
         with suppress(ValueError, RecursionError):
             received = json.loads(last_applied)
     elif "null" not in json.dumps(received.get("spec")):
-        received = {"metadata": received.get("metadata")}  # spares the walk through thousands of peers
+        # The spec has no null, so search only the metadata. A policy's spec may have thousands of peers.
+        received = {"metadata": received.get("metadata")}
     return list(find_null_allowlists(new.kind, received))
 
 
@@ -129,17 +131,20 @@ def find_removed_allowlists(
     if old is None:
         return
     for field in _ALLOWLISTS.get(new.kind, ()):
+        # Only the path of a peer's field goes through two lists: the policy's rules, and the rule's peers.
         is_field_of_peer = field.path.count(_EACH) > 1
         if is_field_of_peer:
             continue  # a policy's peer also loses this field when it changes its type, which opens nothing
 
-        # Only the DNS lists, which can be empty, are inherited.
+        # A Subnet inherits only the DNS lists, which are its only fields with `can_be_empty`.
         if field.can_be_empty:
             _, inherited_restrictions = _open_paths_and_restricted_count(inherited, field)
             if inherited_restrictions:
                 continue
 
-        # Compare counts instead of paths, because the rules of a policy have no names, and may have moved.
+        # Compare counts instead of paths, because the rules of a policy have no names, and may have moved. A
+        # list was removed only if more places allow everything and fewer restrict. Adding or deleting a whole
+        # rule changes just one of the two counts.
         old_open_paths, old_restrictions = _open_paths_and_restricted_count(old, field)
         new_open_paths, new_restrictions = _open_paths_and_restricted_count(new, field)
         if len(new_open_paths) > len(old_open_paths) and new_restrictions < old_restrictions:

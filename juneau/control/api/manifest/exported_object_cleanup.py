@@ -72,7 +72,7 @@ def _remove_allocated_cluster_ip(spec: dict[str, Any], last_applied: str) -> Non
     """
     try:
         chosen_ip = json.loads(last_applied)["spec"]["clusterIP"]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except (ValueError, LookupError, TypeError, RecursionError):  # no valid JSON with a ClusterIP
         chosen_ip = ""
     spec.pop("clusterIPs", None)
     if not chosen_ip and spec.get("clusterIP") != "None":

@@ -65,6 +65,7 @@ def with_container(
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
     if earlier_check is not None:
+        # Keep the fields that a cluster's policies may have set. None of them can make the check pass.
         earlier_fields = earlier_check.model_extra or {}
         fields |= {name: earlier_fields[name] for name in _ADJUSTABLE_FIELDS if earlier_fields.get(name)}
 
@@ -105,7 +106,7 @@ def is_displaced(pod: Pod) -> bool:
     """
     check = container_of(pod.spec)
     if check is None:
-        return False  # during a rollout, the replica that has mutated the Pod may add none yet
+        return False  # during a rollout, a webhook replica that adds no check may have mutated the Pod
 
     is_sidecar = check.restart_policy == "Always"
     return check is not pod.spec.init_containers[0] or is_sidecar

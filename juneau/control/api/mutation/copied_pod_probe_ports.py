@@ -68,10 +68,12 @@ def _candidate_annotations(objects: Objects, copy: Pod, ports: set[int]) -> Iter
         if [volume.name for volume in pod.spec.volumes] != volume_names:
             continue
         their_containers: dict[str, Any] = _containers_by_name(pod)
-        if any(
-            getattr(their_containers.get(name), field, None) != handler for name, field, handler in handlers
-        ):
+        has_same_handlers = all(
+            getattr(their_containers.get(name), field, None) == handler for name, field, handler in handlers
+        )
+        if not has_same_handlers:
             continue
+        # The annotation maps each port that juneau has chosen to the application's port.
         mapped = probe_ports.read(pod.metadata.annotation(probe_ports.ANNOTATION))
         if not ports <= mapped.keys():
             continue  # its annotation does not explain all ports of the copy

@@ -26,12 +26,13 @@ def keep_additions(objects: Objects, pod: Pod, old: Pod, installation: Installat
     pod = address_check.with_image_of(pod, old)
     subnet = pod_subnet_and_dns.subnet_of(objects, old)
     if subnet is None:
-        return pod
+        return pod  # the Pod is in the cluster network, or its Subnet is gone
     if not pod.metadata.annotation("subnet"):
         pod = pod.with_metadata(annotations=pod.metadata.annotations | {f"{ANNOTATION}subnet": subnet.name})
     pod = address_check.with_recorded_cidr(pod, address_check.recorded_cidr(old))
-    if pod.spec != old.spec:
+    if pod.spec != old.spec:  # an unchanged spec still has all additions
         pod = _with_spec_additions(pod, old, subnet, installation)
+    # Restore the annotation that lets the cluster autoscaler evict the Pod despite juneau's volumes.
     if pod_config_files.is_safe_to_evict(old):
         pod = pod_config_files.with_volumes_safe_to_evict(pod)
     return pod
@@ -52,7 +53,8 @@ def _with_spec_additions(pod: Pod, old: Pod, subnet: Subnet, installation: Insta
         return pod_subnet_and_dns.is_injected(variable, our_variables)
 
     def with_our_env_and_mounts(container: Container) -> Container:
-        # Names are not validated yet. With `pop`, only the first container of a name gets the additions.
+        # The API server has not validated the names yet, so two containers may have the same name. With
+        # `pop`, only the first of them gets the additions.
         old_container = old_containers.pop(container.name, container)
         env = _with_our_items_kept(container.env, old_container.env, is_our_variable)
         mounts = _with_our_items_kept(
@@ -89,8 +91,10 @@ def _restored_dns_fields(pod: Pod, old: Pod, server: str, domain: str) -> dict[s
     """
     new_config = pod.spec.dns_config
     old_config = old.spec.dns_config
+    # juneau replaces a ClusterFirst policy by "None", and puts the Subnet's server first.
     was_added = old.spec.dns_policy == "None" and old_config.nameservers[:1] == [server]
-    if not was_added or pod.spec.dns_policy not in ("None", *pod_subnet_and_dns.CLUSTER_FIRST):
+    has_author_changed_policy = pod.spec.dns_policy not in ("None", *pod_subnet_and_dns.CLUSTER_FIRST)
+    if not was_added or has_author_changed_policy:
         return {}
 
     # The author has not changed a field if mutating the new Pod would give the value that the old Pod has.

@@ -33,8 +33,9 @@ def on_ready_node(spec: PodSpec) -> PodSpec:
     if terms is None:
         return _with_node_terms(spec, [_NOT_ABSENT_TERM])
 
-    # A later webhook may have added terms after our first call. Ours matches nearly all nodes, so it would
-    # cancel them.
+    # The API server may call our webhook twice, and another webhook may have added terms in between. A node
+    # need match only one term, and ours matches nearly all nodes, so it would cancel the others. Drop it if
+    # there are others.
     other_terms = [term for term in terms if term != _NOT_ABSENT_TERM]
     if other_terms:
         terms = other_terms
@@ -55,14 +56,16 @@ def with_earlier_affinity(spec: PodSpec) -> PodSpec:
     if any(map(_is_earlier_term, terms)):
         return spec
 
-    # The scheduler looks for Pods that match all required terms, so ours must not select fewer than these.
+    # The scheduler looks for Pods that match all required terms, so our term must not narrow that search. It
+    # therefore selects the same Pods as the author's first term, or all Pods if there is no term.
     selection = terms[0] if terms else _ANY_POD
     return _with_required_affinity(spec, "podAffinity", [*terms, selection | {"topologyKey": NODE_READY}])
 
 
 def with_placement_kept(spec: PodSpec, old: PodSpec) -> PodSpec:
     """Return `spec`, which is to replace `old`, with what any release has added to `old` for placement."""
-    if NODE_READY in old.node_labels:  # from a release before 0.6.0
+    # Releases before 0.6.0 added a nodeSelector for the label NODE_READY.
+    if NODE_READY in old.node_labels:
         spec = spec.on_ready_node()
 
     # Release 0.6.0 added a Pod affinity term. Restore it if the author's own terms are unchanged.
@@ -93,8 +96,8 @@ def _with_our_expressions_of(spec: PodSpec, old_terms: list[_Term]) -> PodSpec:
     if terms is None or len(terms) != len(old_terms):
         return spec
 
-    # The terms of a Pod with a scheduling gate may grow, but only at their end. So our expression keeps its
-    # position in each term.
+    # Kubernetes lets an update add expressions to the terms of a Pod with a scheduling gate, but only at
+    # their end. So our expression must return to its old position in each term.
     restored = []
     for term, old_term in zip(terms, old_terms, strict=True):
         if _NOT_ABSENT in _match_expressions(old_term):

@@ -111,7 +111,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
     if writer is None:
         is_name_taken = any(container.name == WRITER for container in spec.init_containers)
         if is_name_taken or not files:
-            return spec
+            return spec  # without an earlier writer, there is also nothing to remove
 
     # Each directory gets a volume, and each file a shell command that writes it into that volume.
     commands: list[str] = []
@@ -126,7 +126,8 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
             # All containers share the file, so one could replace the CAs that another trusts. Only the file
             # is read-only, because containers may write beside it.
             ca_mounts.append(VolumeMount(name=volume, mount_path=path, sub_path=name, read_only=True))
-            # A container that another webhook has moved before ours gets a new directory for that mount.
+            # If another webhook has moved a container before the writer, that container mounts the file
+            # before it exists, and a directory is created in its place. Remove that directory.
             commands.append(f"{{ rmdir {target} 2>/dev/null || true; }}")
         commands.append(f"{_print_command(text)} > {target}")
 
@@ -141,6 +142,7 @@ def with_files(spec: PodSpec, files: Mapping[str, str], installation: Installati
         writer = writer.model_copy(update={"command": ["sh", "-c", " && ".join(commands)]})
         if writer.image == INIT_IMAGE and any(PUBLIC_CAS in text for text in files.values()):
             writer = writer.model_copy(update={"image": _IMAGE_WITH_CAS})  # the default image has no CAs
+        # The writer runs first, and mounts each volume at /VOLUME, where its commands write the files.
         init_containers.insert(0, _with_mounts(writer, {f"/{volume}": volume for volume in volumes.values()}))
 
     # Remove our volumes that no file needs any more, and add the missing ones.
@@ -205,7 +207,7 @@ def _security_context(spec: PodSpec) -> dict[str, object]:
     """
     context = dict(_RESTRICTED_CONTEXT)
 
-    # The container's ids override the Pod's. `written.get` is false for root's id 0, which is thus skipped.
+    # The container's ids override the Pod's. Root's id is 0, so the test `written.get(key)` skips it.
     for pod_or_container in (spec, *spec.containers[:1]):
         written = (pod_or_container.model_extra or {}).get("securityContext") or {}
         context |= {key: written[key] for key in ("runAsUser", "runAsGroup") if written.get(key)}

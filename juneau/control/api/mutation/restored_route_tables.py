@@ -18,17 +18,18 @@ def without_earlier_owner(objects: Objects, new: Resource, old: Resource | None)
     if not isinstance(new, RouteTable | TransitGatewayRouteTable):
         return new
 
-    # A webhook's cache may lack an owner that is new. So what controllers write is left alone: a new table
-    # without routes, and the adoption of a table that had no owner.
+    # A webhook's cache may lack an owner that is new, and a valid reference would then look stale. So the
+    # changes that controllers make are left alone.
     if old is None and not new.spec.routes:
-        return new
+        return new  # a controller creates a main table without routes
     if old is not None and (not old.owners or old.owners == new.owners):
-        return new
+        return new  # a controller adopts a table that had no owner, or the owners do not change
 
     for reference in new.owners:
         is_main_table = reference.kind in ("Vpc", "TransitGateway") and reference.name == new.name
         if is_main_table:
             owner = objects.at(Key(reference.kind, reference.name))
-            if owner is None or owner.metadata.uid != reference.uid:
+            is_stale = owner is None or owner.metadata.uid != reference.uid
+            if is_stale:
                 return new.with_metadata(owner_references=old.owners if old else ())
     return new

@@ -28,6 +28,7 @@ def mutate_service(
     """
     old_service = old if isinstance(old, Service) else None
     service = _with_vpc_annotation(service, _default_vpc_annotation(objects, service, old_service))
+    # The annotation may now be `subnet:NAME`. If that Subnet exists, replace it by the name of its Vpc.
     service = with_vpc(objects, service)
 
     if service.vpc == DEFAULT_VPC:
@@ -38,6 +39,7 @@ def mutate_service(
 
 
 def _without_our_labels(labels: dict[str, str]) -> dict[str, str]:
+    """Return a Service's labels without the two that juneau adds in a Vpc."""
     remaining = {key: value for key, value in labels.items() if key != VPC_LABEL}
     if remaining.get(PROXY_NAME) == _OUR_PROXY_NAME:  # another value is the author's
         del remaining[PROXY_NAME]
@@ -53,14 +55,14 @@ def _labels_in_vpc(service: Service, old: Service | None, tenancy: Tenancy) -> d
         # Override the author's proxy name, because that proxy would serve the Service in the cluster network.
         labels = written | {PROXY_NAME: _OUR_PROXY_NAME}
     else:
-        labels = {PROXY_NAME: _OUR_PROXY_NAME} | written
+        labels = {PROXY_NAME: _OUR_PROXY_NAME} | written  # a proxy name that the author has set stays
 
     if service.awaited_subnet:  # its Vpc is unknown until that Subnet exists
         labels.pop(VPC_LABEL, None)
         return labels
 
-    # A Service that is served without the label does not get it. When its EndpointSlices got the label too,
-    # nodes could lose its backends for a moment.
+    # Do not add VPC_LABEL to an existing Service that nodes already serve without it. Its EndpointSlices
+    # would get the label too, and during that change nodes could lose its backends for a moment.
     is_served_without_label = (
         old is not None and not old.awaited_subnet and VPC_LABEL not in old.metadata.labels | written
     )
@@ -88,6 +90,7 @@ def _default_vpc_annotation(objects: Objects, service: Service, old: Service | N
     """Return the annotation `vpc` to add to a Service that comes without one, or "" if none is to
     be added.
     """
+    # The API server's own Service stays in the cluster network, whatever the label of its namespace says.
     if service.metadata.annotation("vpc") or service.is_api_server:
         return ""
     namespace = objects.get(Namespace, service.namespace)
@@ -97,6 +100,6 @@ def _default_vpc_annotation(objects: Objects, service: Service, old: Service | N
     if old is not None:  # an existing Service stays in its Vpc, as its Pods stay in their Subnet
         return old.metadata.annotation("vpc")
     if namespace.subnet == DEFAULT_SUBNET:
-        return ""
+        return ""  # a Service without the annotation is in the cluster network
     # The Subnet may not exist yet, so `subnet:NAME` stands for its Vpc until `with_vpc` resolves it.
     return VPC_OF_SUBNET + namespace.subnet

@@ -432,6 +432,8 @@ class Resource(BaseModel):
             exclude_unset=True,
             exclude_defaults=self._omits_defaults,
         )
+        # The model gives every object a default namespace. Always show it for a namespaced kind, even if it
+        # was not set, and never for other kinds.
         fields["metadata"].pop("namespace", None)
         if self.namespaced:
             fields["metadata"]["namespace"] = self.namespace

@@ -20,7 +20,7 @@ class UnknownValues(set[str]):
 
 def _keep_unknown(value: object, validate: ValidatorFunctionWrapHandler, info: ValidationInfo) -> object:
     """Validate the value of an enumeration. If the validation's context is an `UnknownValues`, accept an
-    unknown string too, and record it there.
+    unknown string too, and record it there. A later release may have stored such a value.
     """
     try:
         return validate(value)
