@@ -140,7 +140,7 @@ class Controller(Generic[R]):
         """Return the objects that were reported as violating an admission rule because of the object
         `changed`, and forget those violations. The caller must reconcile them again.
         """
-        if not self._refusal_causes:
+        if not self._refusal_causes:  # the usual case: no object of this kind violates a rule
             return []
         refused_keys = [*self._refused_because_of.get(changed, ())]
         for key in refused_keys:
@@ -190,10 +190,12 @@ class Controller(Generic[R]):
         """Return the False condition WithinLimits if the object exceeds a limit on its lists, and otherwise
         None. Such an object was stored before the limit existed, or without admission.
         """
-        for excess in size_limits.exceeded_limits(self.objects, resource, resource):
-            text = f"{excess}; {excess.limit.stored}, but it cannot grow: {excess.limit.hint}"
-            return condition(WITHIN_LIMITS, False, "TooLarge", text)
-        return None
+        # The object is not being changed, so it counts as its own previous version.
+        excess = next(size_limits.exceeded_limits(self.objects, new=resource, old=resource), None)
+        if excess is None:
+            return None
+        text = f"{excess}; {excess.limit.stored}, but it cannot grow: {excess.limit.hint}"
+        return condition(WITHIN_LIMITS, False, "TooLarge", text)
 
     async def reconcile(self, resource: R) -> None:
         """Reconcile `resource`. Called after each relevant change; it may be cancelled at any point."""
@@ -232,6 +234,7 @@ class Controller(Generic[R]):
         wait_message = self._deletion_wait_message(resource)
         if not wait_message:
             return original
+        # The deletion changes neither the condition's status, nor the reason why an object is not ready.
         if original.status == "True":
             return ready(True, DELETING, wait_message)
         return ready(False, original.reason, f"{original.message}; its deletion {wait_message}")
@@ -277,6 +280,7 @@ class Controller(Generic[R]):
             try:
                 return await self.report(resource, *conditions, vpc_uid=vpc.metadata.uid, **fields)
             except StoreError as error:
+                # Only one error is handled here: that the API server does not know this field.
                 if ".status.vpcUID" not in str(error):
                     raise
 
@@ -376,6 +380,7 @@ class Controller(Generic[R]):
         Kubernetes' garbage collection misses an object that was deleted and recreated while it was
         disconnected from the API server, and would never delete `dependent`.
         """
+        # The present owner cannot have created an object that is older than itself.
         is_older = str(dependent.metadata.creation_timestamp) < str(owner.metadata.creation_timestamp)
         owner_names = {(reference.kind, reference.name) for reference in dependent.owners}
         if not dependent.is_deleted and (owner.kind, owner.name) in owner_names and is_older:

@@ -80,7 +80,10 @@ async def bootstrap(store: Store, installation: Installation) -> None:
 
 
 async def check_settings(installation: Installation) -> None:
-    """Raise Refused if admission would refuse the initial objects, so that no controller could ever run."""
+    """Raise Refused if admission would refuse the initial objects, so that no controller could ever run.
+
+    The check creates them in an in-memory store, so the cluster is not touched.
+    """
     try:
         await bootstrap(EmbeddedStore(Admission(installation)), installation)
     except Refused as error:

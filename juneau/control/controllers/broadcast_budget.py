@@ -52,12 +52,14 @@ class BroadcastBudget:
             return True
 
         loop = asyncio.get_running_loop()
-        if self._timer is None and self._next_turn_at <= loop.time():
+        others_are_waiting = self._timer is not None  # the timer gives the next turn to a waiting key
+        if not others_are_waiting and self._next_turn_at <= loop.time():
             self._postpone_next_turn()
             self._granted.add(key)
             return True
 
         self._waiting[key] = None
+        # An urgent write may go ahead after `URGENT_S`, even if its turn has not come by then.
         if is_urgent and key not in self._urgent_timers:
             self._urgent_timers[key] = loop.call_later(URGENT_S, self._grant, key)
         self._schedule_turn()
@@ -78,13 +80,14 @@ class BroadcastBudget:
         self._next_turn_at = max(self._next_turn_at, now - BURST_S) + interval_s
 
     def _schedule_turn(self) -> None:
+        """Start the timer for the next turn, if a key waits and that timer does not run already."""
         if self._waiting and self._timer is None:
             self._timer = asyncio.get_running_loop().call_at(self._next_turn_at, self._grant_first)
 
     def _grant_first(self) -> None:
         """Give the turn to the key that has waited longest, and schedule the next turn."""
         self._timer = None
-        if self._waiting:
+        if self._waiting:  # all keys may have stopped waiting since the timer was started
             self._postpone_next_turn()
             self._grant(next(iter(self._waiting)))
             self._schedule_turn()

@@ -24,6 +24,7 @@ class DNSZoneController(Controller[DNSZone]):
     kind = DNSZone
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the zones to reconcile after a change of another object."""
         match changed:
             case Vpc():
                 yield from self.objects.referring(DNSZone, changed)
@@ -34,6 +35,9 @@ class DNSZoneController(Controller[DNSZone]):
         await self.report(zone, self._ready_condition(zone))
 
     def _ready_condition(self, zone: DNSZone) -> Condition:
+        """Return the zone's Ready condition. It is False if the zone's Vpc is missing, or if an older zone of
+        that Vpc has the same domain.
+        """
         missing = self.missing_object_condition(Key("Vpc", zone.spec.vpc))
         if missing:
             return missing
@@ -49,7 +53,10 @@ class DNSRecordController(Controller[DNSRecord]):
     is_low_priority = True
 
     def ignores(self, old: Resource | None, new: Resource | None) -> bool:
-        """Return True for a change of a Pod that cannot alter the addresses of any record."""
+        """Return True for a change of a Pod that cannot alter the addresses of any record.
+
+        Records list the address of a Pod only while the Pod is ready and not being deleted.
+        """
         if isinstance(old, Pod) and isinstance(new, Pod):
             if _is_listed(old) != _is_listed(new):
                 return False
@@ -60,6 +67,7 @@ class DNSRecordController(Controller[DNSRecord]):
         return isinstance(created_or_deleted, Pod) and not _is_listed(created_or_deleted)
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the records to reconcile after a change of another object."""
         match changed:
             case DNSZone() | VpcEndpoint():
                 yield from self.objects.referring(DNSRecord, changed)
@@ -67,6 +75,7 @@ class DNSRecordController(Controller[DNSRecord]):
                 yield from self.objects.named(DNSRecord, changed.spec.zone, changed.spec.name)
             case NetworkInterface():
                 yield from self.objects.referring(DNSRecord, changed)
+                # A record that selects the interface's Pod lists the interface's address too.
                 pod = self.objects.get(Pod, changed.spec.pod_ref.name, changed.namespace)
                 if pod is not None and _is_listed(pod):
                     yield from self.objects.selecting(pod)
@@ -74,6 +83,7 @@ class DNSRecordController(Controller[DNSRecord]):
                 yield from self.objects.selecting(changed)
 
     async def reconcile(self, record: DNSRecord) -> None:
+        """Write the record's addresses into its status, or else the reason why it has none."""
         try:
             vpc_name = self._vpc_of_usable_record(record)
             addresses = await dns_name_conflicts.resolve_record(self.objects, record, vpc_name)

@@ -116,7 +116,7 @@ class WorkQueue:
         """The objects that were added while they were running."""
         self._failures: dict[Key, int] = {}
         self._timers: dict[Key, asyncio.TimerHandle] = {}
-        self._barriers: dict[asyncio.Event, Counter[Key]] = {}
+        self._drain_waiters: dict[asyncio.Event, Counter[Key]] = {}
         """For each caller that waits in `WorkQueue.drained` until the queue's present objects are processed:
         the event that ends its wait, and how many more times each object must be processed before that.
         """
@@ -127,21 +127,21 @@ class WorkQueue:
 
     def add(self, key: Key) -> None:
         """Queue an object, unless it waits already. If it is running or cooling down, it runs afterwards."""
-        if key in self._tenants and key in self._queues[self._tenants[key]].running:
+        if self._is_running(key):
             # The running reconcile may have read the object before this change.
             self._added_while_running.add(key)
             return
 
         cooldown_s = self._cooldowns.get(key, 0) - time.monotonic()
         if cooldown_s > 0:
-            if key not in self._timers:
+            if key not in self._timers:  # otherwise an existing timer will queue it
                 self._add_later(key, cooldown_s)
             return
         if key in self._shared:
             return  # it keeps its place in the shared FIFO
 
         tenant = self._tenant_of(key)
-        if self._tenants.get(key, tenant) != tenant:
+        if key in self._tenants and self._tenants[key] != tenant:
             self._remove(key)  # it waits in the queue of a tenant to which it no longer belongs
         if self._may_use_shared_fifo(key, tenant):
             self._shared[key] = tenant
@@ -153,6 +153,7 @@ class WorkQueue:
             queue = _TenantQueue()
             self._queues[tenant] = queue
 
+        # In the shared FIFO, all kinds keep the order in which they were added.
         if key.kind in self._low_priority_kinds:
             fifo = queue.low_priority
         elif key.kind in self._starting_kinds and tenant is not _SHARED:
@@ -172,9 +173,19 @@ class WorkQueue:
                 self._idle_workers.append(waiter)
                 await waiter
         finally:
-            if len(self._tenants) > self._running_count:  # more objects may be due
+            # Workers are woken one at a time, so each one wakes the next. A cancelled worker does so too,
+            # because it may have been woken for an object that it will not take now.
+            if self._has_waiting_objects():
                 self._wake_worker()
         return key
+
+    def _is_running(self, key: Key) -> bool:
+        return key in self._tenants and key in self._queues[self._tenants[key]].running
+
+    def _has_waiting_objects(self) -> bool:
+        """Return whether any object is queued but does not run yet."""
+        waiting_or_running_count = len(self._tenants)
+        return waiting_or_running_count > self._running_count
 
     def _wake_worker(self) -> None:
         """Wake one idle worker, if there is one. Workers that were cancelled meanwhile are skipped."""
@@ -203,11 +214,11 @@ class WorkQueue:
             return
 
         finished = asyncio.Event()
-        self._barriers[finished] = pending_runs
+        self._drain_waiters[finished] = pending_runs
         try:
             await finished.wait()
         finally:
-            del self._barriers[finished]
+            del self._drain_waiters[finished]
 
     def done(self, key: Key) -> None:
         """End the successful run of an object, and cancel any retry of an earlier failure."""
@@ -238,6 +249,7 @@ class WorkQueue:
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits or runs. Objects that keep failing may still be retried later."""
+        # An object with a timer waits for a retry or for the end of its cooldown.
         due_soon = (key for key in self._timers if self._failures.get(key, 0) < _MAX_QUICK_RETRIES)
         return not (self._queues or any(due_soon))
 
@@ -252,7 +264,7 @@ class WorkQueue:
         if queue is not None and (queue.waiting or queue.starting):
             return False  # it would overtake the tenant's earlier objects
         if key.kind in self._low_priority_kinds:
-            return False
+            return False  # its tenant's own queue holds it back behind the objects of other kinds
         return self._shared_counts[tenant] < self._max_shared_per_tenant
 
     def _start_next(self) -> Key | None:
@@ -261,7 +273,8 @@ class WorkQueue:
         Only tenants with a running object are skipped, so the search is short.
         """
         for tenant, queue in self._queues.items():
-            if tenant is not _SHARED and len(queue.running) == self._max_running_per_tenant:
+            is_at_limit = len(queue.running) == self._max_running_per_tenant
+            if is_at_limit and tenant is not _SHARED:  # all objects of the shared FIFO may run at once
                 continue
             fifo = queue.next_fifo(self._low_priority_kinds)
             if fifo:
@@ -274,7 +287,7 @@ class WorkQueue:
 
     def _remove(self, key: Key) -> None:
         """Remove a waiting or running object from its queue, and drop that queue if it is empty then."""
-        if key in self._shared:
+        if key in self._shared:  # give its place in the shared FIFO back to its tenant
             real_tenant = self._shared.pop(key)
             self._shared_counts[real_tenant] -= 1
             if not self._shared_counts[real_tenant]:
@@ -295,6 +308,7 @@ class WorkQueue:
         self._timers[key] = asyncio.get_running_loop().call_later(seconds, self._on_timer, key)
 
     def _on_timer(self, key: Key) -> None:
+        """Queue an object whose retry delay or cooldown has ended."""
         self._timers.pop(key, None)
         self._cooldowns.pop(key, None)
         self.add(key)
@@ -303,17 +317,25 @@ class WorkQueue:
         """Remove an object that has run. Queue it again if it has changed meanwhile."""
         self._remove(key)
         self._running_count -= 1
-        if len(self._tenants) > self._running_count:  # its tenant's next object may be due now
+        if self._has_waiting_objects():  # this run may have held back its tenant's next object
             self._wake_worker()
         if key in self._added_while_running:
             self._added_while_running.discard(key)
             self.add(key)
+        self._count_run_for_drain_waiters(key)
 
-        # Count this run for the callers of `drained`. They do not wait for a retry or a cooldown.
-        for finished, pending_runs in self._barriers.items():
-            if key in pending_runs:
-                pending_runs[key] -= 1
-                if not pending_runs[key] or key not in self._tenants:
-                    del pending_runs[key]
-                if not pending_runs:
-                    finished.set()
+    def _count_run_for_drain_waiters(self, key: Key) -> None:
+        """Tell the callers of `drained` that the object `key` has run once, and wake each caller that waits
+        for no other run. A caller waits for a number of runs of each object that was queued at its call.
+        """
+        is_queued_again = key in self._tenants
+        for finished, pending_runs in self._drain_waiters.items():
+            if key not in pending_runs:
+                continue
+            pending_runs[key] -= 1
+            # If the object is not queued again, its next run would follow a retry delay or a cooldown, and
+            # callers do not wait for those.
+            if pending_runs[key] == 0 or not is_queued_again:
+                del pending_runs[key]
+            if not pending_runs:
+                finished.set()

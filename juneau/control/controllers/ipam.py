@@ -112,7 +112,7 @@ class PoolController(Controller[AllocationPool]):
         elif isinstance(changed, Vpc):
             yield Key("AllocationPool", generated_names.endpoint_pool(changed.name))
         elif isinstance(changed, Subnet):
-            if self._is_replaced(changed):
+            if self._is_replaced(changed):  # a new Subnet of this name must not get the cached annotation
                 self._records.pop(changed.name, None)
             yield Key("AllocationPool", generated_names.subnet_pool(changed.name))
         else:
@@ -170,7 +170,7 @@ class PoolController(Controller[AllocationPool]):
         if self._is_rate_limited(pool, updated_owner, annotation):
             return  # the pool is queued again when it has its turn
         if updated_owner is not None:
-            with suppress(NotFound):
+            with suppress(NotFound):  # the Subnet or Vpc was deleted meanwhile
                 self.cache_written(
                     await self.store.apply_status(updated_owner, field_manager(type(updated_owner)))
                 )
@@ -227,7 +227,7 @@ class PoolController(Controller[AllocationPool]):
             return not self._write_budget.request(pool.key, is_urgent=True)
 
         if updated_owner is None:
-            return False
+            return False  # there is nothing to write
         is_urgent = address_usage.differs_much(owner.status.addresses, updated_owner.status.addresses)
         return not self._write_budget.request(pool.key, is_urgent=is_urgent)
 
@@ -270,7 +270,8 @@ class LeaseController(Controller[AllocationLease]):
         if caller_ranges.is_lease(lease):
             is_held = caller_ranges.is_held(self.objects, lease)
             reason = "InUse" if is_held else "VpcDeleted"
-            if not is_held or lease.status.condition(caller_ranges.RELEASED):  # a new lease needs no write
+            # A lease that was never released needs no condition, which saves a write for each new lease.
+            if not is_held or lease.status.condition(caller_ranges.RELEASED):
                 await self.report(lease, condition(caller_ranges.RELEASED, not is_held, reason))
         elif _is_restored(lease):
             await self.delete(lease)
@@ -280,7 +281,8 @@ def _is_restored(lease: AllocationLease) -> bool:
     """Return whether a lease names a controller's claim, but is not owned by it, as after a restore."""
     claim = lease.spec.claim_ref
     is_generated = generated_names.is_claim_of(lease.spec.pool_ref.name, claim.name)
-    return is_generated and all((owner.name, owner.uid) != (claim.name, claim.uid) for owner in lease.owners)
+    is_owned_by_claim = any((owner.name, owner.uid) == (claim.name, claim.uid) for owner in lease.owners)
+    return is_generated and not is_owned_by_claim
 
 
 def _is_generated(claim: AllocationClaim) -> bool:
@@ -328,6 +330,7 @@ class ClaimController(Controller[AllocationClaim]):
         """Yield the claims to reconcile after a change of an object. If the change frees an address or id,
         also make that value available to later allocations.
         """
+        # A claim that was kept only for a running Pod must be checked again when that Pod changes.
         if changed.key in self._kept_for_pod:
             yield self._kept_for_pod.pop(changed.key)
 
@@ -339,7 +342,7 @@ class ClaimController(Controller[AllocationClaim]):
             case AllocationPool():
                 yield from self._waiting.all(changed.name)
                 yield from self._claims_outside_pool(changed)
-                if self.objects.at(changed.key) is None:
+                if self.objects.at(changed.key) is None:  # the pool was deleted
                     self._delays.pop(changed.name, None)
                     self._skipped_addresses.pop(changed.name, None)
 
@@ -422,12 +425,8 @@ class ClaimController(Controller[AllocationClaim]):
             if not lease.is_owned_by(claim):
                 await self.delete_if_of_earlier_owner(claim, lease)
 
-        # Keep the lease that the status shows, or else one that was created just before a crash.
         earlier_value = self._earlier_value(claim)
-        valid_leases = [lease for lease in leases if self._may_keep(lease, claim)]
-        kept_lease = next((lease for lease in valid_leases if lease.spec.value == claim.status.value), None)
-        if kept_lease is None and valid_leases:
-            kept_lease = valid_leases[0]
+        kept_lease = self._choose_lease_to_keep(claim, leases)
         for lease in leases:
             if lease is not kept_lease:
                 await self.delete(lease)
@@ -437,7 +436,8 @@ class ClaimController(Controller[AllocationClaim]):
         else:
             self._leave_waiting_list(claim)
 
-        # `earlier_value` came from the status. If that changes now, decide again with the new status.
+        # If the claim loses the value in its status, reconcile it once more, because this run has taken that
+        # value for the one which the claim should get again.
         if claim.status.value and (kept_lease is None or kept_lease.spec.value != claim.status.value):
             self.enqueue(claim.key)
         if kept_lease is not None:
@@ -446,6 +446,17 @@ class ClaimController(Controller[AllocationClaim]):
                 *_address_change_conditions(claim, earlier_value.ip, kept_lease.spec.value.ip),
             )
             await self.report(claim, *conditions, phase="Allocated", value=kept_lease.spec.value)
+
+    def _choose_lease_to_keep(
+        self, claim: AllocationClaim, leases: list[AllocationLease]
+    ) -> AllocationLease | None:
+        """Return the one of its `leases` that the claim keeps, or None if it may keep none."""
+        valid_leases = [lease for lease in leases if self._may_keep(lease, claim)]
+        for lease in valid_leases:
+            if lease.spec.value == claim.status.value:
+                return lease
+        # A controller may have stopped after it created a lease, and before it wrote the claim's status.
+        return valid_leases[0] if valid_leases else None
 
     def _leave_waiting_list(self, claim: AllocationClaim) -> None:
         """Note that a claim gets a value, and queue the claims that have waited behind it."""
@@ -480,7 +491,7 @@ class ClaimController(Controller[AllocationClaim]):
             # claim is deleted only if it owns no lease, as after a restore from a backup.
             return self.objects.at(claimant.key) is None and not self.objects.owned(claim.metadata.uid)
         if claimant.kind not in BY_KIND or not claimant.uid or not self._is_gone(claimant.key, claimant.uid):
-            return False  # the object exists, or we cannot tell
+            return False  # the object exists, or the claim names an unknown kind or no uid
 
         # The object is gone. The claim stays only if it was orphaned and still owns a lease, which a claim
         # from a backup does not.
@@ -598,7 +609,7 @@ class ClaimController(Controller[AllocationClaim]):
         """Return any free value of the pool, each with the same chance, or None if there is none."""
 
         def is_free(value: AllocationValue | None) -> bool:
-            if value is None or self._lease_of(pool, value):
+            if value is None or self._lease_of(pool, value):  # None stands for a value that the pool excludes
                 return False
             return generated_names.lease(pool.name, value) not in self._leases_being_created
 
@@ -623,28 +634,38 @@ class ClaimController(Controller[AllocationClaim]):
         version = _pool_version(pool)
         delayed = self._reuse_delay(pool)
         skipped = self._skipped_addresses.setdefault(pool.name, {})
-        is_recorded = partial(recorded_addresses.is_reserved, self.objects, pool)
 
         # Go on where the last search has ended, so that an allocation does not scan all used values.
         seen_version, start = self._search_start.get(pool.name, (version, 0))
-        if seen_version != version:
+        if seen_version != version:  # the pool has changed, so the position means nothing
             start = 0
         for position in range(start, len(values)):
             value = values.at(position)
-            if value is None or value.ip in delayed or (pool.name, value.ip) in self._held_for_claims:
+            if value is None:  # the pool excludes this value
                 continue
-            if self._lease_of(pool, value):
+            is_held_for_others = (pool.name, value.ip) in self._held_for_claims
+            if value.ip in delayed or is_held_for_others or self._lease_of(pool, value):
                 continue
-            if is_recorded(value.ip):  # for an object that may be restored
+            if recorded_addresses.is_reserved(self.objects, pool, value.ip):  # for a restore from a backup
                 skipped[value.ip] = None
                 continue
             self._search_start[pool.name] = version, position + 1
             return value
         self._search_start[pool.name] = version, len(values)
+        return self._find_last_resort(pool, namespace, delayed)
 
-        # The pool is nearly full. First take what this namespace or a lease from a backup has freed, then a
-        # recorded address, and last one that another namespace has just freed.
-        freed = chain(delayed.freed_by(namespace), delayed.freed_by(None))
+    def _find_last_resort(
+        self, pool: AllocationPool, namespace: str, delayed: ReuseDelay
+    ) -> AllocationValue | None:
+        """Return an address for an object in `namespace` from a pool that has no ordinary free one, or None.
+
+        The first choice is an address in `delayed`, the recently freed ones, that this namespace or a lease
+        from a backup has freed. Next is one that an annotation records for an object that may be restored.
+        The last choice is any other recently freed address.
+        """
+        skipped = self._skipped_addresses[pool.name]
+        is_recorded = partial(recorded_addresses.is_reserved, self.objects, pool)
+        freed = chain(delayed.freed_by(namespace), delayed.freed_by(namespace=None))
         delayed_but_harmless = filterfalse(is_recorded, freed)
         recorded_addresses_left = (ip for ip in skipped if ip not in delayed)
         for ip in chain(delayed_but_harmless, recorded_addresses_left, delayed.fallbacks(namespace)):
@@ -688,9 +709,12 @@ class ClaimController(Controller[AllocationClaim]):
         """
         requested = _requested_value(claim)
         for pool_name in (reference.name for reference in claim.spec.pool_refs):
-            holding_claims = self._held_for_claims.get((pool_name, requested.ip), set())
+            holding_claims = self._held_for_claims.get((pool_name, requested.ip))
+            if holding_claims is None:
+                continue  # the address is not held in this pool
             holding_claims.discard(claim.key)
-            if not holding_claims and self._held_for_claims.pop((pool_name, requested.ip), None) is not None:
+            if not holding_claims:
+                del self._held_for_claims[pool_name, requested.ip]
                 self._rewind_search(pool_name, requested)
                 yield from self._waiting.first(pool_name, requested.ip)
 
@@ -702,7 +726,7 @@ class ClaimController(Controller[AllocationClaim]):
         position = PoolValues(pool.spec).position(value) if pool else None
         if pool is None or position is None:
             self._search_start.pop(pool_name, None)  # the next search starts at the beginning
-        elif pool.name in self._search_start:
+        elif pool.name in self._search_start:  # without an entry, the search starts at the beginning anyway
             seen_version, start = self._search_start[pool.name]
             self._search_start[pool.name] = seen_version, min(start, position)
 
@@ -784,8 +808,9 @@ def _exhausted_message(pool: AllocationPool) -> str:
     owner = next((Key(reference.kind, reference.name) for reference in pool.metadata.owner_references), None)
     if owner and owner.kind == "Vpc":
         return f"{problem}: add a CIDR to spec.endpointPool of {owner}, or delete a VpcEndpoint"
-    if owner:
+    if owner:  # a Subnet
         return f"{problem}: delete Pods in {owner}, or use another Subnet"
+    # The pools of ids have no owner.
     return f"{problem}: raise its spec.number.max, or delete objects that have one"
 
 
@@ -823,6 +848,7 @@ class ReuseDelay:
         self._by_namespace.setdefault(namespace, OrderedDict())[address] = None
 
     def discard(self, address: str) -> None:
+        """End the delay of an address, if it has one."""
         freed = self._freed.pop(address, None)
         if freed:
             del self._by_namespace[freed.namespace][address]
@@ -852,6 +878,9 @@ class ReuseDelay:
         return not is_same_namespace
 
     def freed_by(self, namespace: str | None) -> Iterator[str]:
+        """Yield the delayed addresses that `namespace` had last, or with None those whose namespace is
+        unknown.
+        """
         yield from self._by_namespace.get(namespace, ())
 
     def fallbacks(self, namespace: str) -> Iterator[str]:

@@ -81,7 +81,9 @@ class LeaderElection:
             # then.
             pause_s = self._timings.retry * random.uniform(0.8, _LONGEST_PAUSE)
             until_expiry_s = self._seen_at + self._expiry_s() - clock()
-            await asyncio.sleep(min(pause_s, until_expiry_s) if until_expiry_s > 0 else pause_s)
+            if until_expiry_s > 0:  # otherwise the attempt has failed for another cause, so pause in full
+                pause_s = min(pause_s, until_expiry_s)
+            await asyncio.sleep(pause_s)
             attempt_began_at = clock()
 
         # Whichever task ends first ends the other: the work is over, or the Lease is lost.
@@ -90,7 +92,7 @@ class LeaderElection:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                task.result()
+                task.result()  # raises the task's exception, such as LeadershipLost
         finally:
             for task in tasks:
                 task.cancel()
@@ -116,7 +118,7 @@ class LeaderElection:
             return False
 
         transitions = spec.get("leaseTransitions") or 0
-        if holder != self._identity:
+        if holder != self._identity:  # the Lease counts how often its holder has changed
             transitions += 1
         try:
             await self._write_lease(self._identity, transitions)
@@ -199,7 +201,9 @@ class LeaderElection:
         while self._is_ours():
             try:
                 await self._write_lease(self._identity, self._lease["spec"]["leaseTransitions"])
-            except Conflict:  # an earlier response was lost, or a label was changed
+            except Conflict:
+                # Our copy is outdated, but the Lease may still be ours: the response to an earlier renewal
+                # may have been lost, or somebody may have changed a label.
                 await self._read_lease()
             else:
                 return True
@@ -214,6 +218,6 @@ class LeaderElection:
             return
         try:
             async with asyncio.timeout(self._timings.retry):
-                await self._write_lease("", self._lease["spec"]["leaseTransitions"])
+                await self._write_lease(holder="", transitions=self._lease["spec"]["leaseTransitions"])
         except (StoreError, TimeoutError) as error:
             log.info("release lease %s: %s", self._name, str(error) or "timed out")

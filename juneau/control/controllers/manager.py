@@ -169,6 +169,8 @@ class Manager:
             return any(self.informer.seen.get(kind, -1) < latest_version(kind) for kind in _KINDS)
 
         while not self.is_idle or is_behind():  # noqa: ASYNC110
+            # If only the informer is behind, it needs just a turn of the event loop. Reconciles may take
+            # longer.
             await asyncio.sleep(0 if self.is_idle else 0.001)
 
     def _on_change(self, old: Resource | None, new: Resource | None) -> None:
@@ -199,7 +201,9 @@ class Manager:
         # The change may end another object's violation of an admission rule.
         for controller in self.controllers.values():
             unblocked = controller.take_unblocked_keys(key)
-            if unblocked:  # also after their own writes, because their refusals are forgotten now
+            if unblocked:
+                # Without a version, they are queued even if the change was their own write. That is needed
+                # because the controller has forgotten their violations, and must note them again.
                 self._add_all(key, dict.fromkeys(unblocked), version=None)
 
     def _affected_keys(
@@ -219,7 +223,7 @@ class Manager:
                 if referenced is not None and referenced.is_deleted:
                     yield target  # its finalizer may be removable now
                 elif target.kind in interested and target not in still_referenced:
-                    yield target
+                    yield target  # it has lost a user
         if new is not None:
             yield from self._owner_and_related(new, interested)
 
@@ -262,7 +266,7 @@ class Manager:
                 self._add(key)
             if keys:
                 self._backlog[tenant] = keys  # at the end, behind the other tenants
-            elif not self._backlog:
+            elif not self._backlog:  # no tenant has objects left, so sleep until there are new ones
                 self._has_backlog.clear()
             await checkpoint()
 
@@ -312,19 +316,19 @@ class Manager:
                 self._queue.done(key)  # deleted meanwhile; its deletion is reported by the store
             except StoreError as error:
                 log.warning("%s: %s", key, error)
-                self._queue.failed(key, error.seconds)
+                self._queue.failed(key, min_delay_s=error.seconds)
                 result = "error"
             except Exception:  # a defect that concerns one object must not stop the others
                 log.exception("%s", key)
                 self._queue.failed(key)
                 result = "error"
-            except BaseException:
+            except BaseException:  # this worker is cancelled, so the object must not stay marked as running
                 self._queue.failed(key)
                 raise
             else:
                 self._queue.done(key)
             self.on_reconciled(key.kind, result, time.monotonic() - began)
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # a reconcile need not await anything, so let other tasks run
 
     async def _reconcile(self, controller: Controller[Any], key: Key) -> None:
         """Reconcile the object `key`, or finalize it if it is being deleted. If a write is refused, show the

@@ -45,7 +45,10 @@ class ControllerMetrics:
         """Begin to report the manager's metrics. Call it when this replica has become the leader."""
         self._manager = manager
         manager.on_reconciled = self._observe
-        for kind in manager.controllers:  # `increase` misses the first error of a new series
+
+        # Create each error counter with the value 0. Prometheus' `increase` would miss the first error if the
+        # series began with it.
+        for kind in manager.controllers:
             self._result_counter.labels(kind, "error")
 
     def add(self, collector: Collector) -> None:
@@ -66,6 +69,9 @@ class ControllerMetrics:
         self._duration_histogram.labels(kind).observe(seconds)
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the current gauges. A replica that does not lead has no cache, so it reports only its version
+        and that it does not lead.
+        """
         version = GaugeMetricFamily("juneau_controller_build_info", "Always 1.", labels=["version"])
         version.add_metric([__version__], 1)
         yield version
@@ -99,7 +105,7 @@ def _address_gauges(objects: Objects) -> Iterator[GaugeMetricFamily]:
         elif vpc:
             label_values = [vpc.name, ""]
         else:
-            continue
+            continue  # a pool of ids, or one whose Subnet or Vpc is gone
         used.add_metric(label_values, pool.status.allocated)
         free.add_metric(label_values, max(pool.status.capacity - pool.status.allocated, 0))
     yield from (used, free)

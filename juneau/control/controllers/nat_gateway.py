@@ -47,6 +47,7 @@ class NATGatewayController(Controller[NATGateway]):
             case RouteTable() | Subnet():  # they decide the condition Routed
                 yield from self.objects.referring(NATGateway, Key("Vpc", changed.spec.vpc))
             case AllocationClaim() if changed.spec.attribute == ROLLBACK_GUARD:
+                # The gateway does not own these placeholder claims, so the manager would not queue it.
                 yield Key("NATGateway", changed.spec.resource_ref.name)
 
     async def reconcile(self, gateway: NATGateway) -> None:
@@ -76,8 +77,10 @@ class NATGatewayController(Controller[NATGateway]):
             await self._allocate(gateway, _TABLE_ID)
 
     def _find_guard(self, name: str) -> AllocationClaim | None:
-        """Return the AllocationClaim with this name if it is a guard, which records a field for a
-        rollback.
+        """Return the AllocationClaim with this name if it is a guard, and otherwise None.
+
+        A guard is a placeholder claim that records that a gateway had a field which a rollback would remove.
+        The claim of a gateway's table id can have the same name, but has another attribute.
         """
         claim = self.objects.get(AllocationClaim, name)
         return claim if claim and claim.spec.attribute == ROLLBACK_GUARD else None
@@ -88,13 +91,13 @@ class NATGatewayController(Controller[NATGateway]):
         )
 
     async def _allocate_with_domains(self, gateway: NATGateway) -> None:
-        """Give a gateway with `allowedDomains` its table id, and then create the guard that records that
-        field.
+        """Give a gateway with `allowedDomains` its table id. Once it has the id, create the guard: a
+        placeholder claim which shows after a rollback that the gateway had that field.
         """
         claim = await self._allocate(gateway, _DOMAIN_TABLE_ID)
         if claim is not None and claimed_id(claim):
-            guard_name, _ = generated_names.rollback_guards(gateway.key)
-            await self.ensure_owned(claim, _new_guard(guard_name, claim))
+            domain_guard_name, _ = generated_names.rollback_guards(gateway.key)
+            await self.ensure_owned(owner=claim, desired=_new_guard(domain_guard_name, claim))
 
     async def _allocate_with_address(self, gateway: NATGateway) -> None:
         """Give a gateway with an `egressAddress` its table id, and then create the two guards, which are
@@ -105,10 +108,12 @@ class NATGatewayController(Controller[NATGateway]):
         if claim is None or not claimed_id(claim) or vpc is None:
             return
 
-        # The Vpc owns the guards, because an earlier controller releases the claim that it does not know.
-        # The address guard comes first: without it, the other would be taken for that of allowedDomains.
-        for guard_name in reversed(generated_names.rollback_guards(gateway.key)):
-            if await self.ensure_owned(vpc, _new_guard(guard_name, claim)) is None:
+        # The Vpc owns the guards, because the controller of an earlier release would delete `claim`, which it
+        # does not know, and with it whatever that claim owns. The address guard is created first, because a
+        # domain guard alone means that the gateway had `allowedDomains`.
+        domain_guard_name, address_guard_name = generated_names.rollback_guards(gateway.key)
+        for guard_name in (address_guard_name, domain_guard_name):
+            if await self.ensure_owned(owner=vpc, desired=_new_guard(guard_name, claim)) is None:
                 return  # a released claim still has the name; its deletion queues the gateway again
 
     async def _allocate(self, gateway: NATGateway, attribute: str) -> AllocationClaim | None:
@@ -117,7 +122,8 @@ class NATGatewayController(Controller[NATGateway]):
         """
         claim = await self.ensure_claim(gateway, generated_names.ROUTE_TABLE_IDS, attribute)
         table_id = claimed_id(claim)
-        refusals = nat_gateways.validate_nat_gateway(self.objects, gateway, None, self.installation)
+        old_version = None  # check the gateway as admission checks a new one
+        refusals = nat_gateways.validate_nat_gateway(self.objects, gateway, old_version, self.installation)
         if no_vpc := self.missing_object_condition(Key("Vpc", gateway.spec.vpc)):
             readiness = no_vpc
         elif refused := self.refusal_condition(gateway, "NotAllowed", refusals):
@@ -171,7 +177,8 @@ def _was_pruned(gateway: NATGateway, guard: AllocationClaim, table_id: int) -> b
 
     That CRD also removes `table_id` from the status. If a user removes the field, the id is still there.
     """
-    return not table_id and guard.spec.resource_ref.uid == gateway.metadata.uid
+    is_guard_of_this_gateway = guard.spec.resource_ref.uid == gateway.metadata.uid  # not of an earlier one
+    return is_guard_of_this_gateway and not table_id
 
 
 def _user_route_vias(table: RouteTable) -> Iterator[Via]:

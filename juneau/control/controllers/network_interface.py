@@ -70,6 +70,7 @@ class PodController(Controller[Pod]):
                 return has_same_request(old, new)
             case Subnet(), Subnet():
                 return old.spec.vpc == new.spec.vpc
+        # A NetworkEndpoint belongs to a Pod, so its changes would queue that Pod, but `reconcile` reads none.
         return isinstance(new or old, NetworkEndpoint)
 
     async def reconcile(self, pod: Pod) -> None:
@@ -80,6 +81,7 @@ class PodController(Controller[Pod]):
         existing = self.objects.get(NetworkInterface, name, pod.namespace)
 
         if pod.has_ended:
+            # The interface of a StatefulSet's Pod stays, so that the next Pod of this name gets its address.
             if existing is not None and pod.releases_address:
                 await self.delete(existing)
             return
@@ -93,7 +95,7 @@ class PodController(Controller[Pod]):
 
         subnet = self.objects.get(Subnet, pod.subnet)
         if pod.spec.host_network or subnet is None:
-            return
+            return  # it needs no address, or is queued again when its Subnet is created
         if subnet.spec.vpc == DEFAULT_VPC and not self.installation.allocate_in_default:
             return  # the cluster's own CNI plugin gives it an address
 
@@ -116,7 +118,7 @@ class PodController(Controller[Pod]):
 
         metadata = ObjectMeta(name=name, namespace=pod.namespace, labels={VPC_LABEL: vpc_label})
         # The interface of a StatefulSet's Pod is kept for the next Pod of this name, which gets its address.
-        await self.ensure_owned(pod, NetworkInterface(metadata=metadata, spec=spec), pod.stateful_set)
+        await self.ensure_owned(pod, NetworkInterface(metadata=metadata, spec=spec), keepers=pod.stateful_set)
 
 
 def _interface_inputs(pod: Pod) -> object:
@@ -128,7 +130,8 @@ def _interface_inputs(pod: Pod) -> object:
 
 def _must_be_replaced(existing: NetworkInterface, new: NetworkInterfaceSpec, vpc_label: str) -> bool:
     """Return whether an interface is of another Vpc, or of an earlier Pod that asked for another address."""
-    if existing.metadata.labels.get(VPC_LABEL, vpc_label) != vpc_label:
+    old_vpc_label = existing.metadata.labels.get(VPC_LABEL)
+    if old_vpc_label is not None and old_vpc_label != vpc_label:
         return True
 
     old = existing.spec
@@ -167,6 +170,9 @@ class NetworkEndpointController(Controller[NetworkEndpoint]):
     kind = NetworkEndpoint
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """If `changed` is a Pod, yield its NetworkEndpoints that have no owner. Kubernetes deletes the others
+        together with the Pod.
+        """
         if isinstance(changed, Pod):
             endpoints = self.objects.referring(NetworkEndpoint, changed)
             yield from (endpoint for endpoint in endpoints if not endpoint.owners)
@@ -178,6 +184,7 @@ class NetworkEndpointController(Controller[NetworkEndpoint]):
         return old is not None and new is not None  # of other objects, only creations and deletions count
 
     async def reconcile(self, endpoint: NetworkEndpoint) -> None:
+        """Delete the endpoint if its Pod is gone and it has no owner, as after a restore from a backup."""
         if self.installation.is_lab:  # its kubelet sets no owners, and deletes the endpoints itself
             return
         if _is_orphaned(self.objects, endpoint):
@@ -192,6 +199,8 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         """Return whether a change from `old` to `new` cannot affect the status of any interface."""
         match old, new:
             case Pod(), Pod():
+                # An interface's status has a copy of its Pod's labels and named ports, and reports a Pod that
+                # has another address than the interface.
                 if old.metadata.labels != new.metadata.labels or old.named_ports != new.named_ports:
                     return False
                 return old.status.pod_ip == new.status.pod_ip or self._got_expected_ip(old, new)
@@ -221,7 +230,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         match changed:
             case Subnet() | Pod():
                 yield from self.objects.referring(NetworkInterface, changed)
-            case Namespace():
+            case Namespace():  # its labels decide which Subnets it may use
                 yield from self.objects.inside(NetworkInterface, changed.name)
             case Vpc() if changed.spec.allowed_namespaces is not None:
                 for vpc_subnet in self.objects.referring(Subnet, changed):
@@ -246,6 +255,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
             return
 
         is_of_running_pod = await self._take_over_claim(interface)
+        # A Subnet that is not ready gives out no new address, but an address that is in use stays.
         if not interface.status.address and not is_of_running_pod and not subnet.status.is_true("Ready"):
             ready_condition = ready(
                 False, "SubnetNotReady", f"Subnet {subnet_name} is not ready: see its conditions"
@@ -276,6 +286,7 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
         mac = str(addressing.pod_mac(IPv4Address(address))) if address else ""
         fields: dict[str, Any] = {"address": address, "mac_address": mac}
         if pod is not None and pod.metadata.uid == interface.spec.pod_ref.uid:
+            # Copy these only from the interface's own Pod, and not from another Pod of the same name.
             fields |= {"pod_labels": pod.metadata.labels, "named_ports": pod.named_ports}
         await self.report(
             interface,
@@ -371,8 +382,8 @@ class ServiceNATAttachmentController(Controller[ServiceNATAttachment]):
         vpc = self.objects.get(Vpc, attachment.spec.vpc)
         node = self.objects.get(Node, attachment.spec.node_name)
         expected_name = generated_names.nat_attachment(attachment.spec.node_name, attachment.spec.vpc)
-        is_ours = attachment.name == expected_name
-        if vpc is None or node is None or not vpc.spec.nat_source_subnet or not is_ours:
+        has_generated_name = attachment.name == expected_name  # otherwise no controller has created it
+        if vpc is None or node is None or not vpc.spec.nat_source_subnet or not has_generated_name:
             await self.delete(attachment)
             return
 

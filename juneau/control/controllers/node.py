@@ -39,12 +39,13 @@ class NodeController(Controller[Node]):
                 if vpc is not None and vpc.spec.nat_source_subnet:
                     self._providers[vpc.name] = vpc
                     is_new_provider = old_provider is None or old_provider.metadata.uid != vpc.metadata.uid
-                    if is_new_provider:
+                    if is_new_provider:  # every node needs a SNAT address in it
                         yield from self.objects.all(Node)
             case ServiceNATAttachment() if not self._has_attachment(changed.name, changed.spec.vpc):
-                yield Key("Node", changed.spec.node_name)
+                yield Key("Node", changed.spec.node_name)  # its attachment may have to be created again
             case Pod() if self.installation.restricts_placement:
-                # The Pod may be juneau's daemon or a tenant's Pod, and either decides the node's label.
+                # Until juneau's daemon has proved that it is ready on a node, the node's Pods decide whether
+                # it is labelled as lacking juneau. The Pod may be that daemon, or a tenant's Pod.
                 node = self.objects.get(Node, changed.spec.node_name)
                 if node is not None and not node.has_proof:
                     yield node
@@ -58,6 +59,9 @@ class NodeController(Controller[Node]):
         return attachment is not None and provider is not None and attachment.is_owned_by(provider)
 
     async def reconcile(self, node: Node) -> None:
+        """Update the label that keeps tenants' Pods off a node without juneau, and give the node a SNAT
+        address in each Vpc that offers Services to other Vpcs.
+        """
         # The label is urgent, but a cluster that refuses it must not leave the node without SNAT addresses.
         try:
             await self._update_absent_label(node)
@@ -95,12 +99,15 @@ class NodeController(Controller[Node]):
         if is_labelled and not needs_label:
             self.cache_written(await self.store.remove_label(node, NODE_ABSENT))
         elif needs_label and not is_labelled:
-            # The watch of Pods may be behind that of Nodes.
+            # Ask the API server, because the cache may not have the node's newest Pods yet.
             listing = await self.store.list(Pod, Selector(node=node.name))
             if not _has_subnet_pods(listing.items):
                 self.cache_written(await self.store.label(node.with_metadata(labels={NODE_ABSENT: "true"})))
 
     def _has_startup_taint(self, node: Node) -> bool:
+        """Return whether the node has the taint that keeps Pods off it until juneau is ready there. With the
+        effect PreferNoSchedule, a taint does not keep them off.
+        """
         taint_keys = (STARTUP_TAINT, self.installation.startup_taint)
         return any(
             taint.key in taint_keys and taint.effect != "PreferNoSchedule" for taint in node.spec.taints

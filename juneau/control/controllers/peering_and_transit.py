@@ -50,6 +50,9 @@ class VpcPeeringController(Controller[VpcPeering]):
             yield from self.objects.referring(VpcPeering, changed)
 
     async def reconcile(self, peering: VpcPeering) -> None:
+        """Report whether the peering is ready: both Vpcs exist, and their CIDRs did not overlap when the
+        peering was created or last changed.
+        """
         first_vpc, second_vpc = (Key("Vpc", name) for name in peering.spec.vpcs)
         problem = self.missing_object_condition(first_vpc, second_vpc)
         if problem is None and not _was_checked_for_overlaps(peering):
@@ -77,6 +80,7 @@ class TransitGatewayController(Controller[TransitGateway]):
             yield Key("TransitGateway", changed.name)  # the default table, or another that has its name
 
     async def reconcile(self, gateway: TransitGateway) -> None:
+        """Create the gateway's default route table, which has the gateway's name, and report the result."""
         table = await self._ensure_default_table(gateway)
         if table is not None:
             await self.report(gateway, ready(True, "ReconcileSucceeded"), default_route_table=table.name)
@@ -133,13 +137,14 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
     is_low_priority = True
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the tables whose routes may depend on the object that has changed."""
         match changed:
             case TransitGatewayAttachment():
                 yield from self._propagation_tables(changed)
                 yield from self.objects.referring(TransitGatewayRouteTable, changed)
             case TransitGateway():
                 yield from self.objects.referring(TransitGatewayRouteTable, changed)
-            case Subnet():
+            case Subnet():  # its route is in each table into which an attachment of its Vpc propagates
                 vpc = Key("Vpc", changed.spec.vpc)
                 for attachment in self.objects.referring(TransitGatewayAttachment, vpc):
                     yield from self._propagation_tables(attachment)
@@ -161,7 +166,7 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         subnet_counts = [len(subnets) for _, subnets in subnets_by_attachment]
         shares = _fair_shares(subnet_counts, MAX_RESOLVED_ROUTES - len(table.spec.routes))
         propagated = (
-            _resolved_route(subnet.spec.cidr, attachment, "propagated", None)
+            _resolved_route(subnet.spec.cidr, attachment, origin="propagated", problem=None)
             for (attachment, subnets), share in zip(subnets_by_attachment, shares, strict=True)
             for subnet in subnets[:share]
         )
@@ -210,7 +215,8 @@ class TransitGatewayRouteTableController(Controller[TransitGatewayRouteTable]):
         attachments = self.objects.referring(TransitGatewayAttachment, table)
         for attachment in sorted(attachments, key=lambda attachment: attachment.name):
             is_attached = attachment.spec.transit_gateway == table.spec.transit_gateway
-            if table.name in attachment.propagations and is_attached and not not_ready_problem(attachment):
+            is_ready = not_ready_problem(attachment) is None
+            if table.name in attachment.propagations and is_attached and is_ready:
                 yield attachment
 
     def _subnets_with_vni(self, attachment: TransitGatewayAttachment) -> list[Subnet]:

@@ -64,7 +64,11 @@ class PodsOutsideSubnet:
         self._deletions = 0
 
     def on_change(self, old: Resource | None, new: Resource | None) -> None:
-        """Keep track of the interfaces that report PodNotInSubnet, and of the Pods that may need deletion."""
+        """Keep track of the interfaces that report PodNotInSubnet, and of the Pods that may need deletion.
+
+        The entry for the `old` version of an object is removed, and the `new` version gets one if it needs
+        one.
+        """
         if isinstance(old, NetworkInterface):
             self._reported.pop(old.key, None)
         if isinstance(new, NetworkInterface):
@@ -96,7 +100,12 @@ class PodsOutsideSubnet:
             await self.delete_due(asyncio.get_running_loop().time())
 
     async def delete_due(self, now: float) -> None:
-        """Delete the Pods of all nodes whose pause has ended."""
+        """Delete the Pods that are outside their Subnet, in one round for each node.
+
+        A node may start each replacement outside too, so the pause between its rounds grows. A node whose
+        pause has not ended at the time `now` is skipped.
+        """
+        # Forget the deleted Pods that are gone, and reset the pause of nodes that have long needed no round.
         self._deleted_uids &= {pod.metadata.uid for pod in self._candidates.values()}
         self._last_round_by_node = {
             node: last_round
@@ -130,13 +139,13 @@ class PodsOutsideSubnet:
         if not _is_outside(pod):
             return
 
-        # The record may be of another Subnet: in a copy that an earlier release has admitted, or if the
-        # Subnet was created again.
+        # The check above has used the CIDR in the Pod's annotation, which may be that of another Subnet: the
+        # Pod may be a copy that an earlier release has admitted, or its Subnet may have been created again.
         subnet = await self._store.get(Subnet, pod.subnet)
         if str(subnet.spec.cidr) != recorded_cidr(pod):
             return
 
-        # An eviction would obey the tenant's PodDisruptionBudget.
+        # Delete the Pod instead of evicting it, because a tenant's PodDisruptionBudget can block an eviction.
         options = {"gracePeriodSeconds": _GRACE_S, "preconditions": {"uid": pod.metadata.uid}}
         await self._connection.request("DELETE", paths.item(Pod, pod.name, pod.namespace), options)
         self._deleted_uids.add(pod.metadata.uid)
@@ -158,11 +167,11 @@ def _is_outside(pod: Pod) -> bool:
     if not cidr or not pod.status.pod_ip or pod.has_ended:
         return False
 
-    # These Pods can have a record only as copies of others.
+    # Admission records no CIDR for these Pods, so the annotation was copied from another Pod.
     if pod.is_in_cluster_network or pod.namespace in _WITHOUT_WEBHOOK:
         return False
 
     try:
         return ip_address(pod.status.pod_ip) not in IPv4Network(cidr)
-    except ValueError:  # admission has not written this record
+    except ValueError:  # the annotation is no CIDR, so admission has not written it
         return False

@@ -82,7 +82,11 @@ async def run(
 
 @asynccontextmanager
 async def _answering_probes(port: int, metrics: ControllerMetrics) -> AsyncIterator[None]:
-    """Serve probes and metrics. A response shows that the loop runs, so a waiting replica is healthy too."""
+    """Serve probes and metrics at `port` while the context is open, or nothing if `port` is 0.
+
+    Every probe succeeds. A response shows that the event loop runs, so a replica that waits to lead is
+    healthy too.
+    """
 
     async def answer_probe(_: web.Request) -> web.Response:
         return web.Response(text="ok\n")

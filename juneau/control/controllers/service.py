@@ -42,11 +42,12 @@ class ServiceController(Controller[Service]):
     kind = Service
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
+        """Yield the Services to reconcile after a change of another object."""
         if isinstance(changed, Subnet):
             yield from self.objects.referring(Service, changed)
         if isinstance(changed, EndpointSlice):
             yield Key("Service", changed.service, changed.namespace)
-        if isinstance(changed, RouteTable):
+        if isinstance(changed, RouteTable):  # a Service that is only a router needs no Service routing
             yield from (route.via.router.key for route in changed.spec.routes if route.via.router)
         yield from tenancy.services_affected_by(self.objects, changed, self.installation.tenancy)
 
@@ -55,7 +56,7 @@ class ServiceController(Controller[Service]):
         conditions.
         """
         annotated = with_vpc(self.objects, service)
-        if annotated is not service:
+        if annotated is not service:  # the Subnet that the Service has waited for exists now
             service = await self.store.annotate(annotated)
             self.cache_written(service)
         labels = self._missing_labels(service)
@@ -93,12 +94,13 @@ class ServiceController(Controller[Service]):
         """
         if service.vpc == DEFAULT_VPC or service.namespace in _WITHOUT_WEBHOOKS:
             return {}
-        labels = mutate_service(self.objects, service, service, self.installation.tenancy).metadata.labels
-        return dict(labels.items() - service.metadata.labels.items())
+        # Ask the webhook's code what it would do in an update that changes nothing.
+        mutated = mutate_service(self.objects, service, old=service, tenancy=self.installation.tenancy)
+        return dict(mutated.metadata.labels.items() - service.metadata.labels.items())
 
     async def _find_problem(self, service: Service) -> Condition | None:
         """Return a False Ready condition with the Service's first problem, or None if it has none."""
-        if service.awaited_subnet:
+        if service.awaited_subnet:  # the Service was created before the Subnet that decides its Vpc
             return self.missing_object_condition(Key("Subnet", service.awaited_subnet))
         if service.vpc != DEFAULT_VPC:
             no_vpc = self.missing_object_condition(Key("Vpc", service.vpc))

@@ -64,7 +64,7 @@ class VpcController(Controller[Vpc]):
                 yield from self._on_provider_change(changed.name)
             case AllocationLease() if caller_ranges.is_lease(changed):
                 yield Key("Vpc", caller_ranges.vpc_name(changed))
-            case Subnet():
+            case Subnet():  # it may be a Vpc's natSourceSubnet
                 yield from self.objects.referring(Vpc, changed)
             case Service() if changed.is_api_server:
                 yield from (vpc for vpc in self.objects.all(Vpc) if vpc.spec.api_server)
@@ -131,7 +131,10 @@ class VpcController(Controller[Vpc]):
         )
         if caller_range is not None:
             await self.record_addresses(vpc.key, caller_ranges.annotation_value(vpc, caller_range))
-        if vpc.name != DEFAULT_VPC:  # it has no services, and a restore never creates it
+
+        # Record the key under which services store the Vpc's data, so that a restored Vpc has the same key.
+        # Vpc `default` has no services, and a restore never creates it.
+        if vpc.name != DEFAULT_VPC:
             await self.annotate(vpc.key, storage_keys.annotation_of(vpc))
 
     def _needs_caller_range(self, vpc: Vpc) -> bool:
@@ -155,7 +158,8 @@ class VpcController(Controller[Vpc]):
         if lease is not None:
             return caller_ranges.range_in(lease)
         cidr = caller_ranges.earlier_range(vpc)
-        if cidr is None or caller_ranges.lease_at(self.objects, cidr) is not None:
+        is_earlier_range_free = cidr is not None and caller_ranges.lease_at(self.objects, cidr) is None
+        if not is_earlier_range_free:
             cidr = await self._find_free_range() if self._needs_caller_range(vpc) else None
         if cidr is not None:
             await self._create(caller_ranges.new_lease(vpc, cidr))
@@ -182,7 +186,7 @@ class VpcController(Controller[Vpc]):
         range has ever changed.
         """
         if cidr is None and self._needs_caller_range(vpc):
-            self.requeue_after(vpc.key, _RETRY_S)
+            self.requeue_after(vpc.key, _RETRY_S)  # no event says when the reuse delay of a range ends
             text = (
                 f"all ranges of {self.installation.caller_pool} are in use, or were until less than a day"
                 " ago, so Pods cannot call Services with caller addresses: enlarge the chart's callerPool"

@@ -61,6 +61,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
 
     def related(self, changed: Resource) -> Iterator[Key | Resource]:
         """Yield the endpoints to reconcile after a change of another object."""
+        # If `changed` is an endpoint pool that is being deleted, its Vpc's endpoints are affected.
         for vpc in owners_of_deleted_pool(changed):
             yield from self.objects.referring(VpcEndpoint, vpc)
         for service in tenancy.services_affected_by(self.objects, changed, self.installation.tenancy):
@@ -69,7 +70,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         match changed:
             case Vpc():
                 yield from self.objects.referring(VpcEndpoint, changed)
-                if changed.name == DEFAULT_VPC:
+                if changed.name == DEFAULT_VPC:  # `services_affected_by` covers only the other Vpcs
                     for service in self.objects.referring(Service, changed):
                         yield from self.objects.referring(VpcEndpoint, service)
             case Service():
@@ -81,7 +82,8 @@ class VpcEndpointController(Controller[VpcEndpoint]):
                 for name in changed.spec.dns_names:
                     yield from self.objects.named(VpcEndpoint, changed.spec.vpc, name)
             case EndpointSlice():
-                # One of our own slices may have lost the label with its Service's name.
+                # One of our own slices, named SERVICE-HASH, may have lost the label with its Service's name.
+                # An ingress Service has the name of the endpoint's Service plus a suffix, so try both names.
                 service_name = changed.service or changed.name.rpartition("-")[0]
                 for name in {service_name, service_name.removesuffix(SERVICE_SUFFIX)}:
                     yield from self.objects.referring(VpcEndpoint, Key("Service", name, changed.namespace))
@@ -157,7 +159,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             return backends
 
         async for endpoint_slice in paced(self.objects.referring(EndpointSlice, service)):
-            if endpoint_slice.address_type != "IPv4":
+            if endpoint_slice.address_type != "IPv4":  # juneau carries only IPv4
                 continue
             ports = served_ports(service, endpoint_slice)
             async for backend in paced(endpoint_slice.endpoints or ()):
@@ -279,6 +281,7 @@ class VpcEndpointController(Controller[VpcEndpoint]):
             if old is None:
                 await self._create(new)
 
+        # Only the endpoints of a slice are updated in place.
         for old, new in old_and_new:
             if not isinstance(old, EndpointSlice) or not isinstance(new, EndpointSlice):
                 continue
@@ -369,9 +372,10 @@ class VpcEndpointController(Controller[VpcEndpoint]):
         return condition("Ready", True, "Ready", "; ".join(notes))
 
     async def _has_ready_backend(self, service: Service) -> bool:
+        """Return whether the Service has a ready backend that may be in the Service's Vpc."""
         async for endpoint_slice in paced(self.objects.referring(EndpointSlice, service)):
             if service.spec.selector and not served_ports(service, endpoint_slice):
-                continue  # its Pods lack the named ports
+                continue  # its Pods declare none of the Service's named target ports, so they get no traffic
             for backend in endpoint_slice.endpoints or ():
                 if backend.is_ready and self._may_be_in_vpc(service.vpc, backend):
                     return True
@@ -396,7 +400,9 @@ def _local_pod_name(service: Service, backend: Endpoint) -> str:
     target = backend.target_ref
     if target is None or target.kind != "Pod" or target.namespace not in ("", service.namespace):
         return ""
-    return target.name if len(target.name) in _NAME_LENGTHS else ""
+    if len(target.name) not in _NAME_LENGTHS:
+        return ""  # the API server does not check a `targetRef`, so this may be a name that no Pod can have
+    return target.name
 
 
 def _unreachable_ports_message(service: Service) -> str:
@@ -410,6 +416,9 @@ def _unreachable_ports_message(service: Service) -> str:
 
 
 def _has_ingress(endpoint: VpcEndpoint) -> bool:
+    """Return whether the endpoint gets an ingress Service. Only an endpoint of Vpc `default` can, because
+    ingress controllers run in the cluster network.
+    """
     return endpoint.spec.ingress and endpoint.spec.vpc == DEFAULT_VPC
 
 

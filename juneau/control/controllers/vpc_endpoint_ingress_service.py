@@ -56,11 +56,13 @@ class Backends:
         """Add a backend. `pod` is its Pod's name if it may get an address of its own, else ""."""
         self.ports = ports | (self.ports or frozenset())
         if pod and ports:
-            # It may be listed twice for a moment.
+            # Two EndpointSlices may list the same Pod for a moment. Then merge its ports, and prefer the
+            # entry that is ready.
             self.pod_ports[pod] = ports | self.pod_ports.get(pod, frozenset())
             if backend.is_ready or pod not in self.pods:
                 self.pods[pod] = backend
         elif backend.is_ready:
+            # It gets no address of its own, so the endpoint's address must serve its ports.
             self.other_ports |= ports
 
 
@@ -118,7 +120,7 @@ def _endpoints_by_ports(
     entries_by_ports: dict[PortNames, list[Endpoint]] = {all_ports: []}
     covered_ports: set[tuple[str, str]] = set()
     for pod_address in endpoint.status.pod_addresses:
-        if pod_address.freed_at is None:
+        if pod_address.freed_at is None:  # a freed address leads nowhere, so it is not listed
             backend = backends.pods[pod_address.pod]
             ports = backends.pod_ports[pod_address.pod]
             pod = TargetReference(kind="Pod", namespace=endpoint.spec.service.namespace, name=pod_address.pod)
@@ -138,6 +140,8 @@ def _endpoints_by_ports(
         )
         shared_ports = backends.other_ports | (frozenset().union(*ready_pod_ports) - covered_ports)
     else:
+        # No Pod has an address of its own. The endpoint's address serves the ports that any backend has, or
+        # all ports while there is no backend.
         shared_ports = all_ports if backends.ports is None else backends.ports
     if shared_ports:
         shared_entry = Endpoint(addresses=[address], conditions=EndpointConditions(ready=True))

@@ -29,9 +29,9 @@ def addresses_to_keep(
 
     kept = []
     for entry in old:
-        if entry.pod in allowed_pods:
+        if entry.pod in allowed_pods:  # in use, even if it was freed before
             kept.append(PodAddress(pod=entry.pod, address=entry.address))
-        elif entry.freed_at is None:
+        elif entry.freed_at is None:  # its reuse delay begins now
             kept.append(PodAddress(pod=entry.pod, address=entry.address, freed_at=now))
         elif now < entry.freed_at + _DELAY:
             kept.append(entry)

@@ -42,6 +42,7 @@ class WaitingClaims:
         for pool, value in self._by_claim.pop(claim, {}).items():
             by_value = self._by_pool[pool]
             del by_value[value][claim]
+            # Drop the lists that have become empty, so that they do not pile up.
             if not by_value[value]:
                 del by_value[value]
             if not by_value:
