@@ -9,6 +9,7 @@ from juneau.deprecated import forward
 
 
 def main() -> None:
+    """Run the plugin. If a package of the optional extra `cluster` is missing, say how to install it."""
     try:
         from juneau.cli.kubectl.commands import run
 

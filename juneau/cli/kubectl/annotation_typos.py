@@ -33,7 +33,7 @@ def find_annotation_mistakes(resource: Resource, key: str) -> Iterator[str]:
         prefix, _, suffix = name.rpartition("/")
         if suffix != key:
             continue
-        if prefix == GROUP:
+        if prefix == GROUP:  # the name is right, and an annotation with a value has returned above
             yield f"its annotation {name} is empty"
         elif "juneau" in prefix or similarity(prefix, GROUP) >= MIN_SIMILARITY:
             yield f"its annotation {name} is misspelt"

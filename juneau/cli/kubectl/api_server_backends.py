@@ -5,7 +5,7 @@ Admission cannot warn of them, because Kubernetes sends webhook configurations t
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -62,6 +62,7 @@ def reachability_notes(cluster: Cluster, services: Sequence[Service]) -> Iterato
 
     for caller, service, by_cluster_ip, by_pod_ip in _api_server_calls(cluster, services):
         note = f"the API server reaches {service} for {caller} only through a node with juneau"
+        # With --enable-aggregator-routing the API server calls a Pod's address, and otherwise the ClusterIP.
         if by_cluster_ip and by_pod_ip:
             yield "note", note
         elif by_cluster_ip:
@@ -83,17 +84,26 @@ def _api_server_calls(cluster: Cluster, services: Sequence[Service]) -> Iterator
     if not services_in_vpcs:
         return
     for kind in _KINDS:
-        with suppress(Forbidden):
+        with suppress(Forbidden):  # the user may not list this kind, or the objects that the check needs
             for item in cluster.items(kind):
-                for key, port in dict.fromkeys(_called_services(item)):  # without duplicates
-                    service = services_in_vpcs.get(key)
-                    if service:
-                        yield _Call(
-                            f"{item['kind']} {item['metadata']['name']}",
-                            service,
-                            by_cluster_ip=routed_subnet_report.serves_cluster_ip(cluster, service, port),
-                            by_pod_ip=routed_subnet_report.serves_backends(cluster, service, port),
-                        )
+                yield from _calls_for_object(cluster, item, services_in_vpcs)
+
+
+def _calls_for_object(
+    cluster: Cluster, item: dict[str, Any], services: Mapping[Key, Service]
+) -> Iterator[_Call]:
+    """Yield the calls to `services` that the API server makes for `item`, which is the JSON of a webhook
+    configuration, APIService or CRD. Each call says in which ways the cluster network reaches the Service.
+    """
+    for key, port in dict.fromkeys(_called_services(item)):  # without duplicates
+        service = services.get(key)
+        if service:
+            yield _Call(
+                caller=f"{item['kind']} {item['metadata']['name']}",
+                service=service,
+                by_cluster_ip=routed_subnet_report.serves_cluster_ip(cluster, service, port),
+                by_pod_ip=routed_subnet_report.serves_backends(cluster, service, port),
+            )
 
 
 def _called_services(item: dict[str, Any]) -> Iterator[tuple[Key, int]]:

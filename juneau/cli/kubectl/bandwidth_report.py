@@ -25,7 +25,9 @@ def pod_facts(pod: Pod) -> Iterator[Fact]:
 
 
 def vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
-    """Yield a Vpc's limits, and its drops on each node. Drops are no problem: TCP finds its rate by them."""
+    """Yield report lines with a Vpc's bandwidth limits, and with the packets that each node has dropped to
+    enforce them. Drops do not count as a problem, because TCP needs them to find its rate.
+    """
     if not describe_limits(vpc):
         return
     yield "bandwidth", f"{describe_limits(vpc)}, on each node"
@@ -43,7 +45,7 @@ def vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
                 counts = f"{row['drops']} packets above this limit, {row['pod_drops']} above those of Pods"
                 yield "dropped", f"{row['direction']} on {node}: {counts}"
 
-    if errors:
+    if errors:  # one line covers all nodes that did not answer, and quotes the first error
         node, error = next(iter(errors.items()))
         label = UNSEEN if isinstance(error, Forbidden) else "note"
         yield label, f"the drops of {len(errors)} of {len(nodes)} nodes are missing; {node}: {error}"
@@ -66,6 +68,6 @@ def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:
         yield Finding(f"{vpc}: {cause}, so the lowest one applies", HINT)
 
     if describe_limits(vpc):
-        cluster.all(Pod, SYSTEM)  # loads the daemons' Pods
+        cluster.all(Pod, SYSTEM)  # loads the daemons' Pods into `cluster.objects`, for the next check
     for warning in bandwidth.warn_if_not_enforced(cluster.objects, vpc):
         yield Finding(f"{vpc}: {warning.cause}", warning.hint)

@@ -42,7 +42,9 @@ _BPF_HOST_ROUTING: Final = _Conflict(
 
 
 def check_cilium(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
-    """Return what was checked, and a finding for each setting to change. Without Cilium, both are empty."""
+    """Check Cilium's ConfigMap. Return report lines that say what was checked, and a finding for each setting
+    to change. Without Cilium, both lists are empty.
+    """
     selector = f"--field-selector=metadata.name={_CONFIG_MAP}"
     try:
         config_maps = cluster.items("configmaps", "--all-namespaces", selector)
@@ -69,6 +71,7 @@ def _conflict_advice(conflict: _Conflict, options: Mapping[str, str], config_map
     """Return advice on changing the setting that causes `conflict`. `options` are Cilium's current ones."""
     change = f"set {conflict.chart_value} in Cilium's chart ({conflict.option} in {config_map_title})"
     advice = f"{change}, and restart its agents"
+    # Only turning BPF host routing off needs more advice, because other features of Cilium depend on it.
     if conflict is not _BPF_HOST_ROUTING:
         return advice
 

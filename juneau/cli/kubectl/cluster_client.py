@@ -172,7 +172,7 @@ class Cluster:
         """
         written_namespace, _, name = text.rpartition("/")
         namespace = (written_namespace or self.namespace) if kind.namespaced else ""
-        if kind.optional_versions:  # `read` leaves it out
+        if kind.optional_versions:  # the kind's CRD may be missing, so `get` does not read it by itself
             self.read_optional(kind)
         resource = self.get(kind, name, namespace)
         if resource:
@@ -187,6 +187,7 @@ class Cluster:
         raise ClusterError(f"{key}: not found ({namespace_hint}{name_hint})")
 
     def vpc_of(self, pod: Pod) -> str:
+        """Return the name of the Pod's Vpc, or "default" if the Pod's Subnet does not exist."""
         subnet = self.get(res.Subnet, pod.subnet)
         return subnet.spec.vpc if subnet else DEFAULT_VPC
 

@@ -37,7 +37,8 @@ def check_cni_events(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
         text = f"node {node} has reported: {event['message']}"
         if node in unready_nodes:
             findings.append(Finding(text))
-        elif event["reason"] == CNI_REMOVED:  # a daemon is ready between removals that are far apart
+        elif event["reason"] == CNI_REMOVED:
+            # The daemon is ready now, but whatever has removed juneau's CNI configuration may do so again.
             facts.append(("warning", text))
 
     deletions = [event["message"] for event in pod_events if event.get("reason") == POD_DELETED]

@@ -117,7 +117,7 @@ def describe(
         ]
         problems = [*object_report.find_problems(cluster, resource), *holders.findings]
     except Forbidden:
-        if resource_class not in describe_as_tenant.KINDS:
+        if resource_class not in describe_as_tenant.KINDS:  # there is no reduced report for other kinds
             raise
         # A tenant may read only its namespace, so run the checks that need no more than that.
         facts, problems = describe_as_tenant.describe_readable(cluster, resource_class, name)
@@ -173,7 +173,7 @@ def query(
     client = cluster.find(Pod, pod)
     facts = [("from", f"{client}, {object_report.pod_location(cluster, client)}")]
     findings = check_can_send(cluster, client) or list(pod_checks.check_dns_server(cluster, client))
-    if not findings:
+    if not findings:  # the Pod can send queries, and sends them to its Subnet's DNS server
         answer = dns_query.resolve(cluster, client, name, qtype)
         facts += answer.facts()
         if not answer.has_record_of_type(qtype):
@@ -206,7 +206,7 @@ def audit(
     if not no_nodes:
         node_facts, differences = node_comparison.compare_nodes(cluster, _chosen_node_names(cluster, nodes))
         findings += differences
-    if not no_nodes and not nodes:  # only all nodes together can tell
+    if not no_nodes and not nodes:  # to find the holder of an egress address, all nodes must be asked
         egress_addresses = egress_holders.egress_addresses_of(cluster.all(NATGateway))
         holders = egress_holders.find_holders(cluster, egress_addresses)
         node_facts += holders.facts

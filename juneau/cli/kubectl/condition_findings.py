@@ -33,7 +33,7 @@ def check_ready(cluster: Cluster, resource: Resource, symptom: str = "") -> Iter
         yield from system_pod_checks.check_controller(
             cluster, f"the latest change of {resource} has no effect"
         )
-    elif ready.reason == "ReconcileFailed":  # its message is that of any error
+    elif ready.reason == "ReconcileFailed":  # its message quotes an error, and has no advice to split off
         yield Finding(f"{symptom}: {ready.message}", system_pod_checks.CONTROLLER_LOG)
     elif ready.status != "True":
         finding = finding_from_message(symptom, ready.message or ready.reason)
@@ -94,6 +94,7 @@ def is_intended_blackhole(table: AnyTable, route: AnyRoute) -> bool:
     If the spec has several routes to the destination, the first one counts.
     """
     if isinstance(route, ResolvedRoute):
+        # The status also has the type `blackhole` for a route whose type the controller does not know.
         return route.via.type == "blackhole" and route.reason != UNKNOWN_TYPE
     assert isinstance(table, res.TransitGatewayRouteTable)
     for declared in table.spec.routes:

@@ -65,6 +65,7 @@ _VPC_DEPENDENT_KINDS: Final[tuple[type[Resource], ...]] = tuple(
 
 
 def object_facts(cluster: Cluster, resource: Resource) -> Iterator[Fact]:
+    """Yield all report lines of an object, after loading the cluster-scoped objects that they need."""
     cluster.read()
     for section in fact_sections(cluster, resource):
         yield from section
@@ -106,6 +107,8 @@ def fact_sections(cluster: Cluster, resource: Resource) -> Iterator[Iterable[Fac
         case _:  # show the columns of `kubectl get -o wide`, without the name
             header, row = table_rows(type(resource), [resource], wide=True)
             yield zip(map(str.lower, header[1:]), row[1:], strict=True)
+
+    # These two kinds get further lines after those columns.
     if isinstance(resource, res.RouteTable):
         yield router_report.table_facts(cluster, resource)
     if isinstance(resource, VpcEndpoint):
@@ -137,14 +140,18 @@ def find_problems(cluster: Cluster, resource: Resource) -> Iterator[Finding]:
     if isinstance(resource, Service):
         yield from api_server_backends.check_reachable(cluster, [resource])
     if isinstance(resource, Pod) and not resource.has_ended:
-        if not findings:
+        if not findings:  # otherwise a finding above may already say why the Pod has no address
             yield from pod_checks.check_started(cluster, resource)
         yield from pod_checks.check_dns_server_unless_opted_out(cluster, resource)
         yield from pod_checks.check_probe_redirect(cluster, resource)
 
 
 def audit_with_cni(cluster: Cluster) -> tuple[list[Fact], list[Finding]]:
-    """Return facts about juneau's CNI plugin and Cilium, and their findings with those of `audit`."""
+    """Run `audit`, and also check juneau's CNI plugin and Cilium's settings.
+
+    Return two lists: the report lines about the two plugins, which do not count as problems, and the problems
+    that all three checks have found.
+    """
     object_findings = list(audit(cluster))
     cni_warnings, cni_findings = cni_events.check_cni_events(cluster)
     cilium_facts, cilium_findings = cilium_settings.check_cilium(cluster)
@@ -157,7 +164,8 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
     """Yield the problems of the whole cluster, those of juneau itself first."""
     cluster.read_all()
     contradictions = set(allocation.audit(cluster.objects))
-    if contradictions:  # read again, because a controller may have been between two writes
+    if contradictions:
+        # A controller may have been between two writes, so keep only what a second reading shows too.
         cluster.read_all()
         contradictions &= set(allocation.audit(cluster.objects))
 
@@ -256,6 +264,7 @@ def _pod_network(cluster: Cluster, pod: Pod) -> str:
         return "in the node's network (hostNetwork)"
     vpc = cluster.vpc_of(pod)
     network = "in the cluster network" if vpc == DEFAULT_VPC else f"in Subnet {pod.subnet} of Vpc {vpc}"
+    # If the Pod has an address, `check_address` finds a problem only if it is not the one from its Subnet.
     has_foreign_address = pod.status.pod_ip and list(pod_checks.check_address(cluster, pod))
     return f"of another network, not {network}" if has_foreign_address else network
 
@@ -279,6 +288,9 @@ def _pod_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
 
 
 def _caller_range_facts(cluster: Cluster, vpc_name: str) -> Iterator[Fact]:
+    """Yield a report line for each CIDR from which the Vpc's Pods get their source addresses, when they call
+    a Service of another Vpc that uses caller addresses.
+    """
     vpc = cluster.get(Vpc, vpc_name)
     for cidr in vpc.status.caller_ranges if vpc else ():
         yield "caller range", f"{cidr}: the source for Services that use caller addresses"
@@ -286,7 +298,8 @@ def _caller_range_facts(cluster: Cluster, vpc_name: str) -> Iterator[Fact]:
 
 def _pod_caller_range_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     """Yield report lines with the caller ranges of the Pod's Vpc."""
-    # RBAC may forbid this lookup. In a generator, it fails only when the caller reads the lines.
+    # RBAC may forbid this lookup. It is made inside this generator so that it fails only when these lines are
+    # read, and the rest of the report is still printed.
     vpc = cluster.vpc_of(pod)
     yield from _caller_range_facts(cluster, vpc)
 
@@ -315,7 +328,8 @@ def _caller_facts(cluster: Cluster, service: Service) -> Iterator[Fact]:
         cluster.all(kind)  # loads them: a kind that was not read would look empty
 
     model_service = service_of(service)
-    if model_service and not check_service_access(cluster.objects, service, TRUSTING):  # nothing refuses it
+    # The plugin does not know the chart's tenancy settings, so it assumes the default ones.
+    if model_service and check_service_access(cluster.objects, service, tenancy=TRUSTING) is None:
         vpcs = {vpc.name: vpc for vpc in map(vpc_of, cluster.all(Vpc)) if vpc}
         callers = sorted(vpc.name for vpc in policy.callers_of(model_service, vpcs))
         yield "open to", f"Vpc {', '.join(callers)}" if callers else "no Vpc"
@@ -391,6 +405,9 @@ def _pod_address_facts(endpoint: VpcEndpoint) -> Iterator[Fact]:
 
 
 def _format_address_usage(cluster: Cluster, subnet: Subnet) -> str:
+    """Return the Subnet's CIDR, and how many of its addresses are in use. The count is left out in Vpc
+    `default`, where the cluster's own CNI plugin usually allocates the addresses.
+    """
     pool = _pool_of(cluster, subnet) if subnet.spec.vpc != DEFAULT_VPC else None
     usage = f", {pool.status.allocated} of {pool.status.capacity} in use" if pool else ""
     return f"{subnet.spec.cidr}{usage}"
@@ -408,6 +425,7 @@ def _pool_of(cluster: Cluster, subnet: Subnet) -> res.AllocationPool | None:
 
 
 def route_table_of(cluster: Cluster, subnet: Subnet) -> res.RouteTable | None:
+    """Return the RouteTable that the Subnet names, or else its Vpc's main table, which has the Vpc's name."""
     return cluster.get(res.RouteTable, subnet.spec.route_table or subnet.spec.vpc)
 
 
@@ -416,7 +434,7 @@ def _pod_isolation_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
     VPC. A direction in which none does is left out.
     """
     if pod.subnet == DEFAULT_SUBNET:
-        return
+        return  # the cluster's own CNI plugin enforces its policies
     policies = map(policy_of, cluster.all(NetworkPolicy, pod.namespace))
     selecting_policies = [policy for policy in policies if policy.selector.matches(pod.metadata.labels)]
     for direction in Direction:

@@ -47,6 +47,9 @@ class RestrictedCluster(Cluster):
         """Do nothing: `get` and `all` read objects on demand."""
 
     def items(self, *arguments: str) -> list[dict[str, Any]]:
+        """Run `kubectl get` with these arguments, of which the first is the kind. If RBAC forbids that, note
+        the kind for the report's list of unchecked objects, and raise Forbidden.
+        """
         try:
             return super().items(*arguments)
         except Forbidden:
@@ -54,6 +57,9 @@ class RestrictedCluster(Cluster):
             raise
 
     def all(self, kind: type[R], namespace: str = "") -> list[R]:
+        """Return a namespace's objects of one kind. If RBAC forbids listing them, note that for the report's
+        list of unchecked objects, and raise Forbidden.
+        """
         refusal = self._try_to_read(kind, namespace)
         if refusal:
             self.unseen[f"{kind.__name__}s" + (f" of {namespace}" if namespace else "")] = None
@@ -79,7 +85,7 @@ class RestrictedCluster(Cluster):
             return DEFAULT_VPC
         interface = pod_checks.interface_of(self, pod)
         label = interface.metadata.labels.get(VPC_LABEL) if interface else None
-        if not label:
+        if not label:  # only the Subnet can tell then, and reading it may raise Forbidden
             return super().vpc_of(pod)
 
         # The label may be truncated, but a Service of the same Vpc has the whole name.
@@ -102,6 +108,7 @@ class RestrictedCluster(Cluster):
         )
         if arguments not in self._refusals:
             try:
+                # kubectl prints nothing if the named object does not exist.
                 response = json.loads(self.kubectl("get", *arguments) or '{"items": []}')
             except Forbidden as error:
                 self._refusals[arguments] = error
@@ -172,7 +179,8 @@ def _check_pod(cluster: RestrictedCluster, pod: Pod) -> list[Finding]:
     findings = []
     if not pod.is_deleted:
         findings = _collect_permitted(pod_checks.check_outside_subnet(cluster, pod))
-        if not findings:  # that check may have ended early, because it reads the Subnet
+        if not findings:
+            # That check reads the Subnet, which may be forbidden. This one needs only the Namespace.
             findings = _collect_permitted(_check_namespace_subnet(cluster, pod))
         findings += _collect_permitted(pod_checks.check_vpc_network(cluster, pod))
 
@@ -189,6 +197,7 @@ def _check_pod(cluster: RestrictedCluster, pod: Pod) -> list[Finding]:
 
 
 def _check_has_interface(cluster: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
+    """Yield a finding if a Pod of a Vpc has no NetworkInterface, without which it gets no address."""
     if pod.subnet != DEFAULT_SUBNET and pod_checks.interface_of(cluster, pod) is None:
         cause = f"{pod} has no address: juneau's controller has given it no NetworkInterface"
         yield Finding(
@@ -199,7 +208,7 @@ def _check_has_interface(cluster: RestrictedCluster, pod: Pod) -> Iterator[Findi
 def _check_namespace_subnet(cluster: RestrictedCluster, pod: Pod) -> Iterator[Finding]:
     """Yield a finding if a Pod is in the cluster network, although its namespace names a Subnet."""
     if pod.metadata.annotation("subnet") or not pod_checks.may_join_subnet(pod):
-        return
+        return  # the Pod names its Subnet itself, or cannot be in any
     namespace = cluster.get(res.Namespace, pod.namespace)
     if namespace is not None and namespace.subnet not in ("", DEFAULT_SUBNET):
         cause = f"{pod} is in the cluster network, but its namespace names Subnet {namespace.subnet}"

@@ -42,7 +42,8 @@ class DnsResult(NamedTuple):
         """Return whether the rcode is NOERROR and the answer has a record of the type `qtype`. An alias whose
         target has no such record does not count.
         """
-        return self.rcode == "NOERROR" and any(qtype in (record.rtype, QTYPE.ANY) for record in self.records)
+        has_record = any(qtype == QTYPE.ANY or record.rtype == qtype for record in self.records)
+        return self.rcode == "NOERROR" and has_record
 
     @property
     def address(self) -> str:
@@ -92,6 +93,7 @@ def _is_namespace_domain(answer: DnsResult) -> bool:
 
     So a query for `shop` can get NOERROR although there is no Service of this name.
     """
+    # Such a domain is NAMESPACE.svc.DOMAIN, or its parent svc.DOMAIN. In a Service's name, `svc` comes later.
     return answer.origin.kind == OriginKind.CLUSTER_ZONE and "svc" in answer.name.split(".")[:2]
 
 
@@ -143,6 +145,7 @@ def explain_missing_records(cluster: Cluster, pod: Pod, answer: DnsResult) -> li
     name = answer.name.lower()
     service = cluster.get(res.Service, name.partition(".")[0], pod.namespace)
     hint = f"; for {service}, write {service.name}" if service else ""
+    # A name that the Vpc may not resolve can get NXDOMAIN too, although it may exist.
     if answer.rcode == "NXDOMAIN" and answer.origin.kind != OriginKind.NOT_ALLOWED:
         return [Finding(f"{name} does not exist (source: {answer.source})", f"check its spelling{hint}")]
     cause = f"{name}: {answer.source.removeprefix('none: ')}"
@@ -161,7 +164,8 @@ def _advice_for_origin(cluster: Cluster, pod: Pod, origin: DnsOrigin) -> str:
         return f"add it to allow in {settings}"
     if origin.kind == OriginKind.ALIAS:
         return f"enable the service, or remove the name from aliases in {settings}"
-    if origin.kind == OriginKind.NO_UPSTREAM:  # servers in `upstreams` would open all outside names
+    if origin.kind == OriginKind.NO_UPSTREAM:
+        # Suggest a forward rule, because servers in `upstreams` would let Pods resolve all outside names.
         return f"name servers in {settings}, in a forward rule for this name"
     if origin.kind == OriginKind.UPSTREAM:
         return f"check the servers from node {pod.spec.node_name}, or name others in {settings}"
@@ -222,18 +226,16 @@ def _check_service_name(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterat
 
     # The search list adds the Pod's namespace only to a name without `.svc`.
     has_svc_label = short_name != name
-    candidates = list(_possible_services(short_name, "" if has_svc_label else pod.namespace))
+    candidates = list(_possible_services(short_name, search_namespace="" if has_svc_label else pod.namespace))
     in_known_namespaces = [key for key in candidates if cluster.get(res.Namespace, key.namespace)]
     if not any(cluster.get(res.Service, key.name, key.namespace) for key in in_known_namespaces):
-        # web.dev may be an external name, even if there is a namespace dev
+        # No such Service exists. Report that only if the user has probably meant a Service: web.dev may be an
+        # external name, even if there is a namespace dev.
         means_service = has_svc_label or "." not in name or answer.rcode == "NXDOMAIN"
-        names_a_pod = short_name.count(".") >= 2
-        if means_service and not names_a_pod and candidates and candidates[0] in in_known_namespaces:
-            missing = candidates[0]
-            service_names = [service.name for service in cluster.all(res.Service, missing.namespace)]
-            hint = did_you_mean(missing.name, service_names)
-            cause = f"there is no Service {missing.namespace}/{missing.name} ({hint})"
-            yield Finding(cause, "for a Service of another namespace, write NAME.NAMESPACE")
+        names_a_pod = short_name.count(".") >= 2  # POD.SERVICE.NAMESPACE
+        namespace_exists = bool(candidates) and candidates[0] in in_known_namespaces
+        if means_service and not names_a_pod and namespace_exists:
+            yield _missing_service_finding(cluster, candidates[0])
         return
 
     # The Service exists, so ask the node why the Pod does not get its address.
@@ -242,10 +244,19 @@ def _check_service_name(cluster: Cluster, pod: Pod, answer: DnsResult) -> Iterat
     if trace_result["result"] == "unknown name":
         causes = object_checks.find_root_causes(cluster, cluster.vpc_of(pod), node, trace_result)
         yield from causes or [object_checks.finding_from_trace(cluster, trace_result)]
-    elif not is_in_cluster_zone:  # the node has used the usual search list
+    elif not is_in_cluster_zone:
+        # The node resolves the name with the usual search list, so the Pod's own list must be the cause.
         searches = " ".join(pod.spec.dns_config.searches) or "empty"
         cause = f"the search list of {pod} ({searches}) does not expand {name} to the Service's name"
         yield Finding(cause, "write its whole name, or add the cluster's domains to dnsConfig.searches")
+
+
+def _missing_service_finding(cluster: Cluster, missing: res.Key) -> Finding:
+    """Return the finding that the Service `missing` does not exist. It suggests a similar name, if any."""
+    service_names = [service.name for service in cluster.all(res.Service, missing.namespace)]
+    hint = did_you_mean(missing.name, service_names)
+    cause = f"there is no Service {missing.namespace}/{missing.name} ({hint})"
+    return Finding(cause, "for a Service of another namespace, write NAME.NAMESPACE")
 
 
 def _without_cluster_domain(name: str, *, is_in_cluster_zone: bool) -> str | None:
@@ -257,6 +268,7 @@ def _without_cluster_domain(name: str, *, is_in_cluster_zone: bool) -> str | Non
     if is_in_cluster_zone:
         short_name, separator, _ = name.partition(".svc.")
         return short_name if separator else None
+    # A final dot turns the search list off, so the name cannot expand to that of a Service.
     return None if name.endswith(".") else name.removesuffix(".svc")
 
 

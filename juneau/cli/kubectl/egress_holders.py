@@ -39,7 +39,7 @@ def find_holders(cluster: Cluster, addresses: Sequence[str]) -> Holders:
     """Ask every node which of these egress addresses it holds. Return the holders, report lines, and a
     finding for each address that is on no node, on several, or on an unsupported interface.
     """
-    result = Holders([], [], [])
+    result = Holders(nodes=[], facts=[], findings=[])
     if not addresses:
         return result
 
@@ -49,8 +49,9 @@ def find_holders(cluster: Cluster, addresses: Sequence[str]) -> Holders:
     errors = {node: answer for node, answer in answers.items() if isinstance(answer, ClusterError)}
 
     for node, error in list(errors.items())[:_MAX_NAMED_NODES]:
-        if isinstance(error, Forbidden):
-            return Holders([], [(UNSEEN, f"which node holds {', '.join(addresses)}: {error}")], [])
+        if isinstance(error, Forbidden):  # the user may not ask the daemons, so no holder can be known
+            unchecked = (UNSEEN, f"which node holds {', '.join(addresses)}: {error}")
+            return Holders(nodes=[], facts=[unchecked], findings=[])
         result.facts.append(("note", f"node {node} did not say which egress addresses it holds: {error}"))
 
     for address in addresses:
@@ -73,7 +74,7 @@ def _interfaces_by_address(cluster: Cluster, node: str) -> dict[str, str]:
     try:
         return dict(cluster.ask(node, "addresses"))
     except ClusterError as error:
-        if error.is_unknown_path:
+        if error.is_unknown_path:  # the daemon's release is older than egress addresses
             raise ClusterError("its daemon is of a release that cannot relay for one") from None
         raise
 

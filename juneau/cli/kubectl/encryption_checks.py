@@ -37,7 +37,7 @@ def check_encryption(cluster: Cluster, nodes: Sequence[str]) -> Result:
     """
     claims = {node.name: claim for node in cluster.all(Node) if (claim := node.wireguard_claim)}
     if not claims:
-        return Result([], [])
+        return Result(facts=[], findings=[])
 
     answers = call_in_parallel(
         [node for node in nodes if cluster.daemon_pod(node)], partial(_ask_encryption_status, cluster)
@@ -56,11 +56,13 @@ def check_encryption(cluster: Cluster, nodes: Sequence[str]) -> Result:
         unchecked = f"the encryption of {format_nodes(list(errors))}"
         if isinstance(error, Forbidden):
             facts.append((UNSEEN, f"{unchecked}: {error}"))
-        else:  # a report without a problem says that `required` is safe
+        else:
+            # This counts as a problem, because users take a report without problems to mean that they can
+            # safely switch to the mode `required`.
             findings.append(Finding(f"{unchecked} is not known: {error}", "repair that, and run audit again"))
     elif statuses and not findings and "disabled" not in nodes_by_mode:
         facts.append((_LABEL, "these nodes have a recent handshake with every other node"))
-    return Result(facts, findings, nodes_by_mode["required"])
+    return Result(facts, findings, required_on=nodes_by_mode["required"])
 
 
 def _ask_encryption_status(cluster: Cluster, node: str) -> dict[str, Any]:
@@ -73,7 +75,7 @@ def _ask_encryption_status(cluster: Cluster, node: str) -> dict[str, Any]:
     try:
         return dict(cluster.ask(node, "encryption"))
     except ClusterError as error:
-        if error.is_unknown_path:  # a release before 0.10.0
+        if error.is_unknown_path:  # a daemon before 0.10.0 does not know this request, and never encrypts
             return {"mode": "disabled", "withoutHandshake": []}
         raise
 
@@ -89,7 +91,8 @@ def _check_claims(cluster: Cluster, claims: Mapping[str, Claim]) -> Iterator[Fin
             "delete the Node of a machine that is gone; of machines that run, only one may have an address",
         )
 
-    # Admission does not check an annotation that is older than its policy, and only a daemon corrects one.
+    # A Node's key is in an annotation, which may have been written before admission began to check it. A
+    # daemon corrects the annotation of its node, but on a node without a daemon a wrong key stays.
     for node in sorted(claims):
         if not cluster.daemon_pod(node):
             yield Finding(
@@ -107,7 +110,8 @@ def _check_handshakes(statuses: Mapping[str, Any], claims: Mapping[str, Claim]) 
         for peer in status["withoutHandshake"]:
             reporters_by_peer[peer].append(node)
 
-    # A node that is cut off reports all others. Name it first, and then each pair only once.
+    # A node that is cut off and all other nodes report each other. So begin with the node that most others
+    # report, and name each pair of nodes only once.
     reported_pairs: set[tuple[str, str]] = set()
     for peer in sorted(reporters_by_peer, key=lambda peer: (-len(reporters_by_peer[peer]), peer)):
         nodes = [node for node in reporters_by_peer[peer] if (node, peer) not in reported_pairs]
@@ -120,7 +124,7 @@ def _check_handshakes(statuses: Mapping[str, Any], claims: Mapping[str, Claim]) 
             effect = "so their Pods cannot reach each other"
         else:
             effect = "so their traffic is not encrypted, and `required` would stop it"
-        if peer in claims:
+        if peer in claims:  # it has published a key, so the node is down, or its packets are blocked
             advice = f"check that {peer} runs, and that firewalls pass UDP port {statuses[nodes[0]]['port']}"
         else:
             advice = f"kubectl rollout status -n {SYSTEM} daemonset/{DAEMON}: {peer} has published no key"

@@ -46,6 +46,9 @@ def parse_dns_origins(source: str) -> list[DnsOrigin]:
 
 
 def _parse_dns_origin(text: str) -> DnsOrigin:
+    """Return the origin that `text` describes. Any text that matches no known pattern is taken for an
+    upstream server. Only the pattern for a DNSZone has a group, which is the zone's name.
+    """
     for kind, pattern in _ORIGIN_PATTERNS.items():
         match = re.match(pattern, text)
         if match:

@@ -39,7 +39,8 @@ class _Difference(NamedTuple):
     """
 
     def __str__(self) -> str:
-        if self.stored_version == self.cached_version:
+        """Describe the difference in a clause about the node. A missing object has the version ""."""
+        if self.stored_version == self.cached_version:  # the node has received the change, but not applied it
             change = "the last change" if self.stored_version else "the deletion"
             return f"it has not applied {change} of {self.key}"
         if not self.cached_version:
@@ -67,7 +68,7 @@ def compare_nodes(cluster: Cluster, nodes: Sequence[str]) -> tuple[list[Fact], l
         for node, second_result in _differences_by_node(cluster, [*suspects]).items():
             if isinstance(second_result, set):
                 results[node] = second_result & suspects[node]
-            else:
+            else:  # an error
                 results[node] = second_result
 
     errors = {node: result for node, result in results.items() if isinstance(result, ClusterError)}
@@ -100,7 +101,7 @@ def _differences_by_node(
         cluster.read_optional(ClusterNetworkPolicy)
     except NoSuchKind:
         pass  # without the CRD, the nodes must have no such objects either
-    except Forbidden:
+    except Forbidden:  # the user may not read this kind, so it cannot be compared
         ignored_kinds.add(ClusterNetworkPolicy.__name__)
     return call_in_parallel(nodes, partial(_node_differences, cluster, ignored_kinds))
 
@@ -145,8 +146,8 @@ def _api_object_key(key: Key) -> Key:
 def _watched_versions(objects: Objects, watch: dict[str, Any]) -> Iterator[tuple[Key, str]]:
     """Yield the key and the resource version of each of `objects` that a node's watch selects."""
     kind = BY_KIND[watch["watches"]]
-    labels = None if watch["labels"] is None else frozenset(watch["labels"])
-    selector = Selector(watch["node"], labels)
+    labels = None if watch["labels"] is None else frozenset(watch["labels"])  # None selects all Vpcs
+    selector = Selector(node=watch["node"], labels=labels)
     for resource in objects.all(kind):
         if selector.matches(resource):
             yield resource.key, resource.metadata.resource_version

@@ -145,6 +145,7 @@ def _key_awaited_by_blackhole(
     if not isinstance(table, condition_findings.AnyTable):
         return None
 
+    # The route to the destination may drop the packet, or else the route to the source drops the reply.
     for address in map(IPv4Address, addresses):
         matching_routes: list[condition_findings.AnyRoute] = [
             route for route in table.status.routes if address in route.dst
@@ -157,7 +158,7 @@ def _key_awaited_by_blackhole(
 
 def _blamed_object(cluster: Cluster, trace_result: Mapping[str, Any]) -> Resource | None:
     """Return the object that a node's trace result names as the cause, or None if there is none."""
-    about = trace_result.get("about")
+    about = trace_result.get("about")  # the object's kind, name and namespace, if there is one
     if not about or not about[0]:
         return None
     kind, *name_and_namespace = about
@@ -193,6 +194,7 @@ def find_root_causes(
         case Reason.NO_ATTACHMENT, res.Vpc() as peer:
             return _check_all_ready(cluster, [*cluster.objects.referring(res.TransitGatewayAttachment, peer)])
         case Reason.NO_SUBNET, _:
+            # The node has found no ready Subnet with this address, so look for one that is not ready.
             return _check_all_ready(
                 cluster,
                 [subnet for subnet in cluster.all(res.Subnet) if IPv4Address(address) in subnet.spec.cidr],

@@ -22,7 +22,9 @@ def confinement_warnings(cluster: Cluster) -> Iterator[Fact]:
     data_by_name = {item["metadata"]["name"]: item.get("data") or {} for item in config_maps}
     for component in ("controller", "webhook"):
         data = data_by_name.get(CONFIG_MAP.format(component), {})
-        for pod in cluster.system_pods(f"juneau-{component}"):  # the ConfigMap also has Pods that are gone
+        # Look up only the current Pods, because the ConfigMap also has entries for Pods that are gone.
+        for pod in cluster.system_pods(f"juneau-{component}"):
+            # Only a Pod without Landlock has an entry. It consists of a time, a space, and the cause.
             _, _, cause = data.get(NO_LANDLOCK + pod.name, "").partition(" ")
             if cause:
                 text = (

@@ -28,6 +28,9 @@ _CLUSTER_FIRST: Final = ("", "ClusterFirst", "ClusterFirstWithHostNet")
 
 
 def check_pod(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
+    """Yield the problems with a Pod's Subnet, network and init containers, unless it has ended or is being
+    deleted.
+    """
     if pod.has_ended or pod.is_deleted:
         return
     yield from check_outside_subnet(cluster, pod)
@@ -142,23 +145,29 @@ def _move_advice(cluster: Cluster, pod: Pod, subnet: res.Subnet) -> str:
 def check_address(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
     """Yield why a Pod of a VPC has no address of its Subnet."""
     if cluster.vpc_of(pod) == DEFAULT_VPC or pod.spec.scheduling_gates:
-        return
+        return  # it is in no VPC, or gets no address until its scheduling gates are removed
     symptom = f"{pod} has no address in Subnet {pod.subnet}"
     interface = interface_of(cluster, pod)
-    if interface is None:
+    if interface is None:  # the controller should have created it, so the controller may be down
         if not pod.status.pod_ip:
             yield from system_pod_checks.check_controller(cluster, symptom)
     elif interface.status.address and pod.status.pod_ip not in ("", interface.status.address):
-        # The Pod has started without juneau. A new Pod would do the same, unless the daemon is ready now.
-        is_daemon_ready = False
-        with suppress(Forbidden):
-            is_daemon_ready = not list(system_pod_checks.check_daemon(cluster, pod.spec.node_name))
+        # The Pod has another address than juneau has allocated, so it was started without juneau's CNI
+        # plugin. The same would happen to a new Pod, unless the node's daemon is ready now.
         advice = recreate_advice(pod)
-        if not is_daemon_ready:
+        if not _is_daemon_known_ready(cluster, pod.spec.node_name):
             advice = f"when juneau's daemon on its node is ready, {advice}"
         yield Finding(f"{symptom}: it has got {pod.status.pod_ip} from another network", advice)
-    elif not pod.status.pod_ip:
+    elif not pod.status.pod_ip:  # the interface's Ready condition may say why
         yield from condition_findings.check_ready(cluster, interface, symptom)
+
+
+def _is_daemon_known_ready(cluster: Cluster, node: str) -> bool:
+    """Return whether juneau's daemon on a node is ready, or False if the user may not read its Pod."""
+    try:
+        return not list(system_pod_checks.check_daemon(cluster, node))
+    except Forbidden:
+        return False
 
 
 def check_interface(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
@@ -191,7 +200,7 @@ def check_started(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
 def finding_from_kubernetes(cluster: Cluster, pod: Pod) -> Finding:
     """Return what Kubernetes says about a Pod without an address."""
     reason = summarize_pod_state(pod)
-    with suppress(Forbidden):
+    with suppress(Forbidden):  # if the user may not read Events, report only the Pod's state
         warnings = _warning_messages(cluster, pod)
         if warnings:
             reason = f"{warnings[-1]} (its last warning; now: {reason})"
@@ -227,14 +236,15 @@ def check_probe_redirect(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
         return
     probe_ports_in_use = original_probe_ports(pod)
     if not probe_ports_in_use:
-        return
+        return  # the webhook has moved none of its probes to a probe port
     failure_pattern = rf'probe failed: \w+ "(https?://{re.escape(pod.status.pod_ip)}(?::(\d+))?(?:/[^"]*)?)"'
     for message in reversed(_warning_messages(cluster, pod)):
         failure = re.search(failure_pattern, message)
         if failure is None:
             continue
         url, port = failure.groups()
-        if int(port or 0) not in probe_ports_in_use:  # so the kubelet did not begin at this URL
+        # Every probe begins at a probe port, so a URL with another port must come from a redirect.
+        if int(port or 0) not in probe_ports_in_use:
             explanation = "in a Subnet, the kubelet reaches only probe ports"
             cause = f"a probe of {pod} was redirected to {url}; {explanation}"
             yield Finding(cause, "give the probe the path of the redirect's target")
@@ -273,7 +283,7 @@ def check_dns_server(cluster: Cluster, pod: Pod) -> Iterator[Finding]:
                 f"{pod} queries {first_server}, not the DNS server of its Subnet, {subnet_server}",
                 trace_command,
             )
-    else:
+    else:  # with any other policy, the kubelet puts the cluster's or the node's server first
         yield wrong_dns_server_finding(pod, subnet_server)
 
 

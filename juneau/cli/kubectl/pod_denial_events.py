@@ -23,4 +23,5 @@ def denial_facts(cluster: Cluster, pod: Pod) -> Iterator[Fact]:
         return
     events = [event for event in pod_checks.warning_events(cluster, pod) if event.get("reason") in REASONS]
     for event in events[-_MAX_LISTED_EVENTS:]:
-        yield "event", f"{event['eventTime'][:19]}Z {event['message']}"
+        time_in_whole_seconds = event["eventTime"][: len("2000-01-01T00:00:00")]
+        yield "event", f"{time_in_whole_seconds}Z {event['message']}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from ipaddress import IPv4Address
 
 from juneau.cli.kubectl import condition_findings, service_exposure
@@ -36,12 +35,16 @@ def serves_cluster_ip(cluster: Cluster, service: Service, port: int) -> bool:
 
 def serves_backends(cluster: Cluster, service: Service, port: int) -> bool:
     """Return whether the cluster network reaches each Pod behind a port of the Service at its own address."""
-    subnets = list(_backend_subnets_if_open(cluster, service, port))
-    return bool(subnets) and all(subnets)
+    subnets = list(_backend_subnets_if_open(cluster, service, port))  # None for a Pod whose port is closed
+    return bool(subnets) and all(subnet is not None for subnet in subnets)
 
 
 def _backend_subnets_if_open(cluster: Cluster, service: Service, port: int) -> Iterator[Subnet | None]:
-    """Yield the Subnet of each Pod behind a port of the Service, or None if the target port is closed."""
+    """Yield one item for each Pod behind a TCP port of the Service: the Pod's Subnet if that opens the Pod's
+    target port to the cluster network, and otherwise None.
+
+    Nothing is yielded if the Service has no such port.
+    """
     tcp_ports = (declared for declared in service.spec.ports if declared.protocol == "TCP")
     service_port = next((declared for declared in tcp_ports if declared.port == port), None)
     for pod in cluster.selected_pods(service):
@@ -98,6 +101,7 @@ def vpc_facts(cluster: Cluster, vpc: Vpc) -> Iterator[Fact]:
 
 
 def check_subnet(subnet: Subnet) -> Iterator[Finding]:
+    """Yield a finding if the Subnet has `clusterPorts` that its condition Routed reports as closed."""
     routed = subnet.status.condition(ROUTED)
     if subnet.spec.cluster_ports and routed and routed.status != "True":
         yield condition_findings.finding_from_message(
@@ -106,18 +110,22 @@ def check_subnet(subnet: Subnet) -> Iterator[Finding]:
 
 
 def check_vpc(cluster: Cluster, vpc: Vpc) -> Iterator[Finding]:
-    """Report the nodes that have joined with an address of the `routedCIDRs`. Admission sees no Nodes."""
+    """Yield a finding for each node whose address is in the Vpc's `routedCIDRs`. The webhook cannot prevent
+    that, because it is not called when a node joins.
+    """
     for cidr in vpc.spec.routed_cidrs:
         for node in cluster.all(Node):
-            with suppress(ValueError):  # it has no address yet
-                if IPv4Address(node.internal_ip) in cidr:
-                    cause = (
-                        f"other nodes cannot reach {node}, because its address is in the routed range {cidr}"
-                    )
-                    yield Finding(cause, f"give it another address, or narrow spec.routedCIDRs of {vpc}")
+            try:
+                address = IPv4Address(node.internal_ip)
+            except ValueError:  # the node has no InternalIP yet
+                continue
+            if address in cidr:
+                cause = f"other nodes cannot reach {node}, because its address is in the routed range {cidr}"
+                yield Finding(cause, f"give it another address, or narrow spec.routedCIDRs of {vpc}")
 
 
 def check_endpoint(cluster: Cluster, endpoint: VpcEndpoint) -> Iterator[Finding]:
+    """Yield a finding if a VpcEndpoint has `serveClusterIP`, but its Service's ClusterIP cannot be served."""
     if endpoint.spec.serve_cluster_ip:
         service = cluster.get(Service, endpoint.spec.service.name, endpoint.spec.service.namespace)
         for refusal in routed_subnets.check_cluster_ip_is_served(endpoint, service):

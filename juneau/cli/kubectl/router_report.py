@@ -23,7 +23,8 @@ def table_facts(cluster: Cluster, table: RouteTable | None) -> Iterator[Fact]:
 
 def service_facts(cluster: Cluster, service: Service) -> Iterator[Fact]:
     """Yield a report line for each active route that uses this Service as its router."""
-    # Only from the cache: a tenant may not read RouteTables, and most Services have nothing to show.
+    # Use only the RouteTables that are cached already. A tenant may not read them, and most Services are not
+    # routers, so they have nothing to show.
     for table in cluster.objects.referring(RouteTable, service):
         for route in table.status.routes:
             if route.via.router and route.via.router.key == service.key and route.state == "Active":

@@ -34,6 +34,7 @@ def check_service(cluster: Cluster, service: Service) -> Iterator[Finding]:
         return
 
     problem = service.problem
+    # Take these problems from the controller's report. The checks below look at the objects themselves.
     if problem and problem.reason in ("OutsideServiceCIDR", *NOT_ALLOWED_REASONS):
         yield condition_findings.service_finding(service, problem)
 
@@ -52,6 +53,7 @@ def check_service(cluster: Cluster, service: Service) -> Iterator[Finding]:
 
 
 def check_annotations(service: Service) -> Iterator[Finding]:
+    """Yield a finding for each mistake in the Service's annotations for juneau, such as a misspelt prefix."""
     for key in res.ANNOTATIONS["Service"]:
         yield from _check_annotation(service, key)
     yield from _check_shared_value(service)
@@ -79,9 +81,10 @@ def find_access_mistakes(cluster: Cluster, service: Service, caller: str) -> lis
     if not service.shared:
         return [*_check_annotation(service, "shared-service"), *_check_shared_value(service)]
     if caller in service.allowed_consumers:
-        return []
+        return []  # the Service's annotations allow the caller, so they have no mistake
 
-    # The list of consumers may have a misspelling of the caller's name.
+    # The list of consumers may have a misspelling of the caller's name. A lower similarity than usual is
+    # enough here, because a name is reported only if no Vpc has it.
     for name in sorted(service.allowed_consumers):
         if similarity(name, caller) >= MIN_SIMILARITY - 0.1:
             findings += _check_vpc_exists(cluster, service, name)
@@ -218,10 +221,10 @@ def _check_named_ports(service: Service, serving_pods: list[Pod], only_port: str
     for port in service.spec.ports:
         is_checked = only_port in ("", f"{port.port}/{port.protocol.lower()}")
         if not is_checked or not isinstance(port.target_port, str):
-            continue
+            continue  # a targetPort that is a number needs no declaration in the Pod
 
         names = {declared["name"] for declared in container_ports if declared["protocol"] == port.protocol}
-        names.discard("")
+        names.discard("")  # the ports without a name
         if port.target_port not in names:
             cause = (
                 f"no ready Pod of {service} has a port with the name {port.target_port} for {port.protocol}"

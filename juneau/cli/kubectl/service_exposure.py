@@ -56,12 +56,15 @@ def exposure_facts(service: Service) -> Iterator[Fact]:
         if condition.status == "False":
             parts = f"{condition.type} is False", condition.reason, condition.message
             yield "condition", ": ".join(part for part in parts if part)
-        elif condition.type == NODE_PORTS:
+        elif condition.type == NODE_PORTS:  # the ports are open, and the message may warn of ignored fields
             yield "note", condition.message
 
 
 def client_address_facts(cluster: Cluster, service: Service) -> Iterator[Fact]:
-    """Yield the source addresses that the backends and their policies see for clients outside the Vpc."""
+    """Yield report lines with the source addresses that the backends and their NetworkPolicies see for
+    clients outside the Vpc: an address of the Vpc's SNAT Subnet, one of the calling Vpc's caller range, or
+    the client's own.
+    """
     clients = _snat_clients(cluster, service)
     if clients:
         subnet = _snat_subnet(cluster, service)

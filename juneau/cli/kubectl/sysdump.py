@@ -49,7 +49,8 @@ def write_sysdump(cluster: Cluster, file: IO[bytes]) -> list[str]:
     """
     collectors = dict(_archive_entries(cluster))
     contents = call_in_parallel(list(collectors), lambda name: collectors[name]())
-    # The audit replaces the client's cache, so it must not run beside the others.
+    # The audit replaces the client's cache, so it must not run beside the others. It goes through
+    # `call_in_parallel` only so that its error becomes a result, like those of the others.
     contents |= call_in_parallel(["audit.json"], lambda _: _audit_as_json(cluster))
 
     errors = [f"{name}: {content}" for name, content in contents.items() if isinstance(content, ClusterError)]
@@ -76,14 +77,16 @@ def _archive_entries(cluster: Cluster) -> Iterator[tuple[str, Callable[[], objec
         yield f"objects/{kind.plural}.json", partial(_read_objects, cluster, kind)
     for pod in cluster.all(Pod, SYSTEM):
         yield f"logs/{pod.name}.log", partial(_read_log, cluster, pod)
-        if any(values_at_path(pod.to_json(), ".status.containerStatuses[*].restartCount")):
+        has_restarted = any(values_at_path(pod.to_json(), ".status.containerStatuses[*].restartCount"))
+        if has_restarted:
             yield f"logs/{pod.name}.previous.log", partial(_read_log, cluster, pod, "--previous")
-    for node in {pod.spec.node_name for pod in cluster.system_pods(DAEMON)} - {""}:
+    for node in {pod.spec.node_name for pod in cluster.system_pods(DAEMON) if pod.spec.node_name}:
         for topic in ("progress", "drops", "denials", "flows", "listeners"):
             yield f"nodes/{node}/{topic}.json", partial(cluster.ask, node, topic)
 
 
 def _read_objects(cluster: Cluster, kind: type[Resource]) -> list[dict[str, Any]]:
+    """Return all objects of a kind as JSON, without the fields that may have passwords."""
     try:
         return list(map(without_secrets, cluster.items(kubectl_resource_name(kind), "--all-namespaces")))
     except NoSuchKind:
@@ -110,7 +113,7 @@ def without_secrets(item: dict[str, Any]) -> dict[str, Any]:
             | _pick_in_list(status, "conditions", "type status reason")
             | _pick_in_list(status, "containerStatuses", "name ready restartCount imageID")
         )
-    elif spec.get("virtualServices"):
+    elif spec.get("virtualServices"):  # a Vpc or Subnet, whose services may have passwords in their settings
         services = {
             name: _redact_settings(name, settings) for name, settings in spec["virtualServices"].items()
         }
@@ -120,7 +123,7 @@ def without_secrets(item: dict[str, Any]) -> dict[str, Any]:
 
 def _redact_settings(service: str, settings: dict[str, Any]) -> dict[str, Any]:
     """Return a service's settings without the values that may be secret. Booleans are safe."""
-    if service in _PLAIN_SETTINGS:
+    if service in _PLAIN_SETTINGS:  # DNS and NTP, whose settings are only addresses, names and numbers
         return dict(settings)
     return {key: value if isinstance(value, bool) else _LEFT_OUT for key, value in settings.items()}
 
@@ -166,7 +169,7 @@ def filter_log_lines(log: str) -> Iterator[str]:
             continue
         traceback_part = _TRACEBACK.match(line)
         if traceback_part:
-            yield traceback_part[0]
+            yield traceback_part[0]  # only the matching part, which leaves out an exception's message
         else:
             left_out_count += 1
     if left_out_count:

@@ -68,7 +68,7 @@ def check_rollout(cluster: Cluster, node: str) -> Iterator[Finding]:
     """
     serving = cluster.daemon_pod(node)
     if serving is None or not serving.is_ready:
-        return
+        return  # no old Pod serves, which `check_daemon` reports
     for pod in cluster.system_pods(DAEMON):
         if pod.spec.node_name != node or pod.is_ready or pod.is_deleted:
             continue
@@ -85,7 +85,7 @@ def _kernel_rejection_clause(cluster: Cluster, pod: Pod) -> str:
     selector = f"--field-selector=reason={KERNEL_REJECTED},involvedObject.name={pod.spec.node_name}"
     try:
         events = cluster.items("events", f"--namespace={DEFAULT_NAMESPACE}", selector)
-    except Forbidden:  # the Pod's log has it too
+    except Forbidden:  # the user may not read Events, but the Pod's log has the same report
         return ""
     reports = [
         (datetime.fromisoformat(event["eventTime"]), event["message"])
@@ -97,8 +97,8 @@ def _kernel_rejection_clause(cluster: Cluster, pod: Pod) -> str:
 
     reported_at, message = max(reports)
     created_at = pod.metadata.creation_timestamp
-    if created_at and reported_at < created_at:  # by an earlier Pod, perhaps of another version
-        return ""
+    if created_at and reported_at < created_at:
+        return ""  # the report is from an earlier Pod, which may have run another version
     return f"; the kernel has rejected its BPF programs: {message}"
 
 

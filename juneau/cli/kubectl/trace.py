@@ -49,6 +49,7 @@ def check_connected(cluster: Cluster, pod: Pod, if_ordinary: Finding) -> list[Fi
     For a Pod of the cluster network that has no other problem, the result is the finding `if_ordinary`.
     """
     findings: list[Finding] = []
+    # Later checks run only if the earlier ones find nothing, so that the first cause is reported alone.
     if not pod.has_ended:
         findings = [*pod_checks.check_outside_subnet(cluster, pod), *pod_checks.check_address(cluster, pod)]
     if not findings:
@@ -68,7 +69,7 @@ def check_can_send(cluster: Cluster, pod: Pod) -> list[Finding]:
     if pod_checks.may_join_subnet(pod):
         advice += f"; to be in a VPC, the Pod or its template needs the annotation {ANNOTATION}subnet"
     cause = f"{pod} is in the cluster network, where juneau resolves no names"
-    findings = check_connected(cluster, pod, Finding(cause, advice))
+    findings = check_connected(cluster, pod, if_ordinary=Finding(cause, advice))
     return findings or list(system_pod_checks.check_daemon(cluster, pod.spec.node_name))
 
 
@@ -177,7 +178,7 @@ class Trace:
             host = target_pod.status.pod_ip
         elif not _ADDRESS.fullmatch(host):
             findings = list(pod_checks.check_dns_server(cluster, source))
-            if findings:
+            if findings:  # the Pod uses a DNS server other than its Subnet's, which we cannot ask
                 self.facts.append(("result", "not traced: give the address instead of the name"))
                 return findings
             answer = dns_query.resolve(cluster, source, host)
@@ -230,13 +231,13 @@ class Trace:
         cluster = self._cluster
         hostname = ""
         service = trace_from_outside_vpc.find_service(cluster, host, self._namespace)
-        if service is None and self._sender:
+        if service is None and self._sender:  # a Pod can also resolve HOSTNAME.SERVICE of a headless Service
             hostname, service = trace_from_outside_vpc.find_hostname(cluster, host, self._namespace)
         if service is None:
             return None, host, port
 
         other_addresses: list[str] = []
-        if self._sender:
+        if self._sender:  # a Pod asks the cluster DNS; an external client needs a load balancer or node port
             host, *other_addresses = trace_from_outside_vpc.resolve_for_pod(cluster, service, hostname)
         else:
             host, port = trace_from_outside_vpc.resolve_for_external_client(
@@ -291,7 +292,7 @@ class Trace:
         network.
         """
         cause = f"{pod} is in the cluster network, to which a Vpc has no route"
-        return check_connected(self._cluster, pod, Finding(cause, BY_SERVICE))
+        return check_connected(self._cluster, pod, if_ordinary=Finding(cause, advice=BY_SERVICE))
 
     def _no_route_finding(self, pod: Pod) -> Finding:
         """Return the finding for a trace from a client outside all Vpcs straight to `pod`: the cluster
@@ -305,6 +306,7 @@ class Trace:
         if self._sender:
             return Finding(cause, f"{BY_SERVICE}; or {BY_ROUTED_SUBNET}")
 
+        # The client is external, so it needs a Service, or a route to a router that forwards its packets.
         advice = "put it behind a NodePort or LoadBalancer Service"
         table = None if self._node else self._route_table(pod)  # --node says that no router is meant
         if table and any(route.via.type == "router" for route in table.spec.routes):
@@ -384,7 +386,7 @@ class Trace:
         explain that, or else the cause that the node gives.
         """
         result = trace_result["result"]
-        if result == "passes":  # although the node has named a cause
+        if result == "passes":  # the node has also named a cause, so the packet does not go where it should
             result = "reaches another target"
         self.facts.append(("result", result))
         self.facts.append(("counter", trace_result["counter"] if result == "dropped" else ""))
@@ -392,7 +394,7 @@ class Trace:
         # The node knows only the symptom, so look for an object that explains it.
         cluster = self._cluster
         root_causes = []
-        if result == "not carried by juneau":
+        if result == "not carried by juneau":  # the sender may be in the cluster network by mistake
             root_causes = self._check_sender_placement()
         if not root_causes:
             root_causes = object_checks.find_root_causes(cluster, self._vpc, self._node, trace_result, target)

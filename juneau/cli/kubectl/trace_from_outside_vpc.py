@@ -22,7 +22,11 @@ def find_service(cluster: Cluster, host: str, namespace: str) -> Service | None:
 
 
 def find_hostname(cluster: Cluster, host: str, namespace: str) -> tuple[str, Service | None]:
-    """Split a name such as `db-0.db` into a Pod's hostname and its headless Service, if there is one."""
+    """Split a name such as `db-0.db` into a Pod's hostname and the headless Service that the rest names.
+
+    The Service is None if it does not exist or is not headless, because only a headless Service gives its
+    Pods names of their own.
+    """
     hostname, _, service_host = host.rstrip(".").partition(".")
     service = find_service(cluster, service_host, namespace) if service_host else None
     is_headless = service is not None and service.spec.cluster_ip == "None"
@@ -61,6 +65,8 @@ def resolve_for_external_client(cluster: Cluster, service: Service, port: str, n
     """
     if not service.has_node_ports:
         raise ClusterError(f"{service} has no node ports (it needs type NodePort or LoadBalancer)")
+
+    # A load balancer in the mode Proxy sends to a node port, so packets never arrive with its address.
     status = service.status.load_balancer if balancer_addresses(service) else None
     for ingress in status.ingress if status else ():
         is_ipv4 = "." in ingress.ip
@@ -93,7 +99,7 @@ def find_node_with_address(cluster: Cluster, address: str) -> str:
 
 def find_service_by_balancer_address(cluster: Cluster, address: str) -> Service | None:
     """Return a Service whose load balancer has this address."""
-    cluster.read_all()
+    cluster.read_all()  # the Service may be in any namespace
     return next(
         (service for service in cluster.objects.all(Service) if address in balancer_addresses(service)), None
     )

@@ -35,7 +35,7 @@ def check_addresses(subnet: Subnet) -> Iterator[Finding]:
     ready = subnet.status.condition("Ready")
     if ready is None or ready.reason != SERVICE_WITHOUT_ADDRESS:
         return
-    for message in ready.message.split("; "):
+    for message in ready.message.split("; "):  # the controller joins one message for each service
         yield condition_findings.finding_from_message(str(subnet), message)
 
 
@@ -61,6 +61,7 @@ def check_dns_aliases(cluster: Cluster, subnet: Subnet) -> Iterator[Finding]:
 
 def _find_private_name_owner(cluster: Cluster, vpc: Vpc, name: str) -> DNSZone | VpcEndpoint | None:
     """Return a DNSZone or a VpcEndpoint that answers the name. Both take precedence over an alias."""
+    # The patterns are the name itself, and a wildcard for each of its parent domains.
     for pattern in patterns_matching(name):
         for endpoint in cluster.objects.named(VpcEndpoint, vpc.name, pattern):
             if endpoint.status.is_true("ServiceAccepted"):
@@ -77,6 +78,7 @@ def check_target_is_running(subnet: Subnet, target: str) -> list[Finding]:
     # The Subnet's record keeps the address of every service that has ever run there.
     recorded_addresses = record_of(subnet).services
     first_label, _, domain = target.partition(".")
+    # The DNS name of a service begins with NAME.juneau.
     is_service_name = domain.partition(".")[0] == "juneau" and first_label in recorded_addresses
     if is_service_name:
         name = first_label
@@ -110,7 +112,7 @@ def package_version_facts(cluster: Cluster) -> Iterator[Fact]:
         if not daemon.is_ready or daemon.is_deleted:
             continue
         for package, condition in _package_conditions(daemon):
-            if condition.status != "False":
+            if condition.status != "False":  # the package has not failed, so the message names its version
                 nodes_by_version.setdefault((package, condition.message), set()).add(daemon.spec.node_name)
     for (package, message), names in sorted(nodes_by_version.items()):
         more = f" and {len(names) - _MAX_NAMED_NODES} more nodes" if len(names) > _MAX_NAMED_NODES else ""

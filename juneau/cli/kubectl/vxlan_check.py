@@ -33,14 +33,14 @@ def check_overlay(cluster: Cluster, one: str, other: str) -> Iterator[Finding]:
         # Both processes print one number for each step of the test.
         processes = {one: first, other: second}
         ports = _read_next_numbers(processes)
-        source_addresses = _read_next_numbers(processes)
+        source_addresses = _read_next_numbers(processes)  # as integers; 0 if the node has no route
         sent_sizes = _read_next_numbers(processes)
         received_sizes = _read_next_numbers(processes)
 
     if ports[one] != ports[other]:
         cause = f"the overlay has UDP port {ports[one]} on node {one}, but {ports[other]} on node {other}"
         advice = f"kubectl rollout status -n {SYSTEM} daemonset/{DAEMON}: all need the same port"
-        if abs(ports[one] - ports[other]) == 1:
+        if abs(ports[one] - ports[other]) == 1:  # a node that encrypts uses the next higher port
             advice += "; the higher one may be WireGuard's: kubectl juneau audit shows which nodes encrypt"
         yield Finding(cause, advice)
         return
@@ -81,7 +81,7 @@ def _run_test_process(
         try:
             yield process
         finally:
-            process.communicate()
+            process.communicate()  # closes its input, and waits until it exits or the timer kills it
             kill_timer.cancel()
 
 
@@ -102,6 +102,7 @@ def _read_next_numbers(processes: dict[str, subprocess.Popen[bytes]]) -> dict[st
         numbers[node] = int(line)
     for process in processes.values():
         assert process.stdin is not None
-        with suppress(BrokenPipeError):  # the next step reports it
+        # An empty line starts a process's next step. If the process has exited, the next call reports that.
+        with suppress(BrokenPipeError):
             process.stdin.write(b"\n")
     return numbers
