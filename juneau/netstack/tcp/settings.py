@@ -243,7 +243,7 @@ class TcpSettings(TcpSettingsOrder):
     """
     drop_syn_fin: bool = True
     """Whether to drop a SYN that also has FIN, as only port scanners send. If not, the FIN is ignored."""
-    early_syn_after_reset: bool = field(default=True, kw_only=True)
+    early_syn_after_reset: bool = True
     """Whether to repeat a SYN after 10 ms if the peer has answered it from an earlier connection, which our
     RST then ends. Linux does so, and FreeBSD waits for the retransmission timeout.
     """

@@ -224,6 +224,7 @@ async def test_a_stack_that_has_stalled_the_loop_gets_no_large_portions_for_ten_
     assert await largest_portion_of_bulk() == 256 * KIB
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(("cpu_us", "is_timed"), [(200_000, True), (1_000, False)], ids=["blocked", "idle"])
 async def test_after_an_untimed_stall_all_is_timed_for_ten_times_as_long(
     worker, monkeypatch, cpu_us, is_timed
