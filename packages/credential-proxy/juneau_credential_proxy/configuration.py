@@ -204,7 +204,7 @@ def _add_entries(
         namespace, account, host = (
             str(fields.get(key, "?")) for key in ("namespace", "service_account", "host")
         )
-        name = f"{prefix}rule {number} ({namespace:.63}/{account:.63} to {host:.100})"
+        name = f"{prefix}rule {number} ({namespace:.63}/{account:.63} to {rules_file.show_host(host):.100})"
 
         try:
             entry = rules_file.parse_entry(RuleEntry, given)

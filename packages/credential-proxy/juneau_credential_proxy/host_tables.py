@@ -29,7 +29,7 @@ class HostTables:
             try:
                 self._add(name, given, read)
             except ValueError as error:
-                self.problems.append(f'[host."{name:.253}"] is invalid: {error}')
+                self.problems.append(f'[host."{rules_file.show_host(name):.253}"] is invalid: {error}')
                 self._maybe_misnamed |= self._guess_hosts(name, given)
 
     def _add(self, name: str, given: object, read: ReadFile) -> None:

@@ -52,6 +52,12 @@ def is_host(text: str) -> bool:
     return bool(_HOST.fullmatch(text))
 
 
+def show_host(text: str) -> str:
+    """Return a host for a message. If it is a URL by mistake, hide its user and query, which may be a key."""
+    without_user = re.sub(r"(?s)^(\w+://)?.*@", r"\1...@", text)
+    return re.sub(r"(?s)\?.*", "?...", without_user)
+
+
 def parse_host(text: str) -> str:
     """Return a host's name in lower case and without a final dot. Raises ValueError."""
     host = text.lower().removesuffix(".")

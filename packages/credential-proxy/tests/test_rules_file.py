@@ -136,6 +136,16 @@ def test_files_that_were_saved_on_windows_give_the_same_result():
     assert configuration.load(saved.get).problems == []
 
 
+@pytest.mark.parametrize("url", ["https://git:{}@api.example.com/a", "https://api.example.com/v1?key={}"])
+def test_a_url_in_place_of_a_host_does_not_bring_its_key_into_the_log(url):
+    url = url.format(KEY.decode())
+    problems = load(rule(host=url), f'[host."{url}"]\n').problems
+    assert len(problems) == 2
+    for problem in problems:
+        assert HOST in problem
+        assert KEY.decode() not in problem
+
+
 def test_a_rule_does_not_show_its_key():
     assert KEY.decode() not in repr(load(rule()))
 
