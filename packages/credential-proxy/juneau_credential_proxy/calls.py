@@ -22,6 +22,10 @@ from juneau_credential_proxy.rule_checks import RuledRequest, prepare_for_rules
 _POD_HAS_GONE: Final = "the Pod has closed the connection"
 
 
+class _GivenUp(Exception):
+    """The Pod has closed its connection before its call was forwarded."""
+
+
 @dataclass(slots=True)
 class _Grant:
     request: RuledRequest
@@ -35,7 +39,7 @@ class Call:
         self._origin = origin
         self._vpc = origin.vpc
         self._connection = connection
-        self._is_waiting = False
+        self._is_refused = False
         self._grant: _Grant | None = None
         self.record = CallRecord(origin.find_caller(), origin.host)
 
@@ -58,6 +62,8 @@ class Call:
             await self._forward(request_checks.check(head, self._origin.host))
         except Refusal as refusal:
             await self._refuse(refusal)
+        except _GivenUp:
+            record.error = _POD_HAS_GONE
         except BaseException as error:
             record.error = record.error or _describe_end(error)
             raise
@@ -66,30 +72,21 @@ class Call:
             self._vpc.log.add(record)
 
     async def _wait_for_admission(self) -> None:
-        self._is_waiting = True
         try:
             await self._vpc.quota.admit_call()
         except (Refusal, asyncio.CancelledError):
             # A line for each of these calls would have no limit on its rate.
             self._vpc.log.count_above_rate(self.record.caller)
             raise
-        finally:
-            self._is_waiting = False
 
     async def _forward(self, checked: CheckedRequest) -> None:
         record = self.record
         record.method = checked.method
         request = prepare_for_rules(checked)
-        pod = pod_of(self._origin.writer)  # its access may have been revoked while the call waited
-        rule = self._find_rule(pod, request)
-        assert pod is not None, "no rule allows an unknown caller"
+        pod, _ = self._judge(request)  # a call that no rule allows need not wait for an open call to end
 
-        # A client that has given up while it waited may have repeated its call already.
-        if self._origin.writer.is_closing():
-            record.error = _POD_HAS_GONE
-            return
-
-        with self._vpc.quota.open_call(pod.uid):
+        async with self._vpc.quota.open_call(pod.uid):
+            _, rule = self._judge(request)  # the Pod or the rules may have changed while the call waited
             record.is_allowed = True
             record.key_file = rule.key_file
             self._origin.counters["forwarded"] += 1
@@ -99,7 +96,20 @@ class Call:
             finally:
                 self._grant = None
 
+    def _judge(self, request: RuledRequest) -> tuple[PodIdentity, Rule]:
+        """Return the calling Pod and the rule that allows its call. Raises Refusal or _GivenUp."""
+        # A client that has given up while it waited may have repeated its call already. This check comes
+        # first, because a closed connection has no Pod, and so would look like one of a revoked Pod.
+        if self._origin.writer.is_closing():
+            raise _GivenUp
+
+        pod = pod_of(self._origin.writer)
+        rule = self._find_rule(pod, request)
+        assert pod is not None, "no rule allows an unknown caller"
+        return pod, rule
+
     async def _refuse(self, refusal: Refusal) -> None:
+        self._is_refused = True
         self.record.error = str(refusal)
         self._origin.counters[refusal.reason.counter] += 1
         await self._connection.refuse(refusal.reason, f"credential-proxy: {refusal}\n".encode())
@@ -107,7 +117,7 @@ class Call:
     def why_it_must_end(self) -> str:
         """Return why a call that waits or is open must end now, or "" if it may go on."""
         grant = self._grant
-        if self._origin.writer.is_closing() and (self._is_waiting or grant is not None):
+        if self._origin.writer.is_closing() and not self._is_refused:
             return _POD_HAS_GONE
         if grant is None:
             return ""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from juneau_credential_proxy.refusal import Reason, Refusal
@@ -51,6 +51,8 @@ class VpcQuota:
         self._calls = TokenBucket()
         self._handshakes = TokenBucket()
         self._open_by_pod: Counter[str] = Counter()
+        self._waiting_to_open: dict[asyncio.Event, str] = {}
+        """The Pod of each call that waits for an open call to end, in the order of arrival."""
         self._turn = asyncio.Lock()
 
     def take_call(self) -> bool:
@@ -100,24 +102,49 @@ class VpcQuota:
         rate = limits.calls_per_second * _HANDSHAKES_PER_CALL
         return self._handshakes.take(rate, limits.burst * _HANDSHAKES_PER_CALL)
 
-    @contextmanager
-    def open_call(self, pod_uid: str) -> Iterator[None]:
-        """Count a call as open during this block. Raises Refusal if the Pod or its VPC has too many."""
-        limits = self._limits()
-        if self._open_by_pod[pod_uid] >= limits.open_calls_per_pod:
-            raise Refusal(Reason.OPEN_CALLS, f"this Pod has {limits.open_calls_per_pod} open calls already")
-        if self._open_by_pod.total() >= limits.open_calls:
-            raise Refusal(
-                Reason.OPEN_CALLS, f"this VPC has {limits.open_calls} open calls on this node already"
-            )
-
-        self._open_by_pod[pod_uid] += 1
+    @asynccontextmanager
+    async def open_call(self, pod_uid: str) -> AsyncIterator[None]:
+        """Count a call as open during this block. If the Pod or its VPC has too many open calls, first wait
+        until one of them ends. Raises Refusal if the call cannot wait.
+        """
+        may_open = asyncio.Event()
+        self._waiting_to_open[may_open] = pod_uid
         try:
+            self._open_waiting_calls()
+            if not may_open.is_set() and len(self._waiting_to_open) <= _MOST_WAITING_CALLS:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LONGEST_WAIT_S):
+                        await may_open.wait()
+            if not may_open.is_set():
+                raise self._open_calls_refusal(pod_uid)
             yield
         finally:
-            self._open_by_pod[pod_uid] -= 1
-            if not self._open_by_pod[pod_uid]:
-                del self._open_by_pod[pod_uid]
+            if may_open.is_set():
+                self._open_by_pod[pod_uid] -= 1
+                if not self._open_by_pod[pod_uid]:
+                    del self._open_by_pod[pod_uid]
+                self._open_waiting_calls()
+            else:
+                del self._waiting_to_open[may_open]
+
+    def _open_waiting_calls(self) -> None:
+        limits = self._limits()
+        room = limits.open_calls - self._open_by_pod.total()
+        for may_open, pod_uid in list(self._waiting_to_open.items()):
+            if room <= 0:
+                break
+            # A Pod at its own limit must not hold up the other Pods of its VPC.
+            if self._open_by_pod[pod_uid] < limits.open_calls_per_pod:
+                room -= 1
+                self._open_by_pod[pod_uid] += 1
+                del self._waiting_to_open[may_open]
+                may_open.set()
+
+    def _open_calls_refusal(self, pod_uid: str) -> Refusal:
+        limits = self._limits()
+        if self._open_by_pod[pod_uid] >= limits.open_calls_per_pod:
+            return Refusal(Reason.OPEN_CALLS, f"this Pod has {limits.open_calls_per_pod} open calls already")
+        return Refusal(Reason.OPEN_CALLS, f"this VPC has {limits.open_calls} open calls on this node already")
 
     async def wait_for_turn(self) -> None:
         """Call this before a large piece of work on data that has waited, which a worker's rationing does not

@@ -29,6 +29,9 @@ def of_folder(folder: Path) -> Iterator[str]:
 def of_rules(loaded: Configuration, files: Mapping[str, bytes]) -> Iterator[str]:
     if loaded.limits.calls_per_second > MOST_LOGGED_CALLS_PER_S:
         yield f"with calls_per_second above {MOST_LOGGED_CALLS_PER_S}, a busy node may lose lines of the log"
+    per_pod, per_vpc = loaded.limits.open_calls_per_pod, loaded.limits.open_calls
+    if per_pod > per_vpc and "open_calls_per_pod" in loaded.limits.model_fields_set:
+        yield f"open_calls_per_pod is {per_pod}, but open_calls allows a whole VPC only {per_vpc} (raise it)"
 
     key_files = set()
     for rules in loaded.rules.values():

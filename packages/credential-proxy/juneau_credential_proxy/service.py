@@ -83,7 +83,8 @@ class CredentialProxy(VpcService, connects_to_pods=False):
     async def handle_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         counters = self.events_of(writer.get_extra_info("tenant"))
         origin = PodConnection(self._state, writer, counters, self._find_owner(writer))
-        if not await self._wait_for_handshake_rate(writer):
+        is_above_rate = not self._state.quota.take_handshake()
+        if is_above_rate and not await self._wait_for_handshake_rate(writer):
             counters["refused.rate"] += 1
             self._state.log.count_above_rate(origin.find_caller())
             writer.transport.abort()
@@ -91,8 +92,13 @@ class CredentialProxy(VpcService, connects_to_pods=False):
 
         # The Pod is on this node, so a small window is enough for full speed.
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
-        # A probe that sends nothing needs no line in the log.
-        if await _wait_for_client_hello(reader) and await self._shake_hands(origin):
+        if not await _wait_for_client_hello(reader):
+            # A probe that sends nothing needs no line in the log, but a Pod that has given up waiting counts.
+            if is_above_rate:
+                self._state.log.count_above_rate(origin.find_caller())
+            return
+
+        if await self._shake_hands(origin):
             await Session(origin, reader).run(self._sessions)
 
     def _find_owner(self, writer: asyncio.StreamWriter) -> Caller:

@@ -123,6 +123,7 @@ def test_check():
             "which passes its calls without a key",
         ),
         (rule(vpc_storage_key=STORAGE_KEY) + "[limits]\ncalls_per_second = 129", "may lose lines of the log"),
+        (rule(vpc_storage_key=STORAGE_KEY) + "[limits]\nopen_calls_per_pod = 500", "a whole VPC only 128"),
     ],
     ids=[
         "the Vpc's name",
@@ -131,6 +132,7 @@ def test_check():
         "a placeholder",
         "a hidden rule",
         "rate",
+        "open calls",
     ],
 )
 def test_check_warns_of_an_entry_that_has_no_effect(text, warning):

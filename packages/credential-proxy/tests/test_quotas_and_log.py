@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import ssl
 import time
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
@@ -43,9 +44,12 @@ def log_meter():
     logger.removeHandler(meter)
 
 
-async def slow(reader, writer):
-    await asyncio.sleep(30)
-    writer.write(OK)
+def answer_after(seconds):
+    async def answer(reader, writer):
+        await asyncio.sleep(seconds)
+        writer.write(OK)
+
+    return answer
 
 
 async def statuses_at_once(count):
@@ -54,7 +58,7 @@ async def statuses_at_once(count):
 
 
 def test_the_line_of_a_call(world):
-    world.server.answer = slow
+    world.server.answer = answer_after(30)
     world.call('/shop/"x?token=of-the-pod', method="POST")
     [line] = world.lines()
     assert 30_000 <= line.pop("ms") < 31_000
@@ -75,7 +79,7 @@ def test_the_line_of_a_call(world):
 
 def test_open_calls_are_limited_for_each_pod_and_each_vpc(world):
     world.set_rules(rule(), BANK_RULE, "[limits]\nopen_calls = 5\nopen_calls_per_pod = 3\n")
-    world.server.answer = slow
+    world.server.answer = answer_after(40)  # longer than a call may wait
     second = world.net.pod("shop", namespace="shop", service_account="agent")
 
     async def one_pod_after_the_other():
@@ -105,6 +109,68 @@ async def calls_in_parallel(connections, calls_each, path="/shop/x"):
 
 def count_statuses(answers):
     return Counter(answer.status for answer in answers)
+
+
+def test_calls_above_the_open_calls_of_a_pod_wait_and_another_pod_does_not(world):
+    async def both():
+        waiting = asyncio.create_task(calls_in_parallel(7, 1))
+        await asyncio.sleep(1)
+        return await asyncio.gather(waiting, second.create_task(calls_in_parallel(1, 1)))
+
+    world.set_rules(rule(), "[limits]\nopen_calls_per_pod = 2\n")
+    world.server.answer = answer_after(5)
+    second = world.net.pod("shop", namespace="shop", service_account="agent")
+    (answers, seconds), (of_second, seconds_of_second) = world.run(both())
+    assert (count_statuses(answers), count_statuses(of_second)) == ({200: 7}, {200: 1})
+    assert 20 <= seconds < 21  # two at a time
+    assert seconds_of_second < 6
+
+
+def test_only_so_many_calls_wait_for_an_open_call_to_end(world, monkeypatch):
+    monkeypatch.setattr(quotas, "_MOST_WAITING_CALLS", 2)
+    world.set_rules(rule(), "[limits]\nopen_calls = 1\n")
+    world.server.answer = answer_after(5)
+    answers, _ = world.run(calls_in_parallel(5, 1))
+    assert [answer.status for answer in answers] == [200, 200, 200, 429, 429]
+    assert "this VPC has 1 open calls on this node already" in answers[-1].text
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ("gives up", "the Pod has closed the connection"),
+        ("is revoked", "the calling Pod is unknown, or its access is revoked"),
+        ("loses its rule", "no rule allows ServiceAccount shop/agent to POST this path"),
+    ],
+)
+@pytest.mark.parametrize("after_s", [1, 4.9])
+def test_a_call_that_waits_for_an_open_call_does_not_reach_the_server_if_its_pod(
+    world, change, error, after_s
+):
+    async def wait_behind_an_open_call():
+        async with Client() as first, Client() as second:
+            first.writer.write(request())
+            await asyncio.sleep(0.01)
+            second.writer.write(request("/shop/late", method="POST"))
+            if change == "loses its rule":
+                world.net.secrets["rules.toml"] = rules_file(rule(allow=["GET /**"]), limits)
+            await asyncio.sleep(after_s)
+            if change == "gives up":
+                second.writer.close()
+            elif change == "is revoked":
+                world.net.identities[world.shop] = None
+            await asyncio.sleep(10)
+
+    limits = "[limits]\nopen_calls = 1\n"
+    world.set_rules(rule(), limits)
+    world.server.answer = answer_after(5)
+    world.run(wait_behind_an_open_call())
+    assert [head[:3] for head in world.server.heads] == [b"GET"]
+    [line] = (each for each in world.lines() if each["method"] == "POST")
+    assert (line["error"], "key_file" in line) == (error, False)
+
+    # Both calls have given their places back.
+    assert world.call(on=world.net.pod("shop", namespace="shop", service_account="agent")).status == 200
 
 
 def test_calls_above_the_rate_wait_and_another_vpc_does_not(world):
@@ -347,3 +413,51 @@ def test_a_pod_that_sends_no_tls_and_closes_while_it_waits_causes_no_error(world
     world.wait(2)
     assert world.call().status == 200
     assert [each for each in world.caplog.records if each.levelno >= logging.ERROR] == []
+
+
+@pytest.mark.parametrize("after_s", [0.1, 0.3, 0.5, 0.7, 0.9])
+def test_the_log_does_not_call_a_pod_revoked_because_it_has_reset_a_waiting_call(world, after_s):
+    async def reset_just_before_the_turn():
+        await asyncio.sleep(after_s)  # the proxy looks for closed connections twice a second
+        async with Client() as first, Client() as second:
+            await first.call(request())
+            second.writer.write(request("/shop/late"))
+            await asyncio.sleep(0.9)
+        await asyncio.sleep(15)
+
+    world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 1\n")
+    world.run(reset_just_before_the_turn())
+    _, line = world.lines()
+    assert line.get("error") == "the Pod has closed the connection" or line.get("refused_above_rate") == 1
+    assert line["service_account"] == "agent"
+
+
+def test_the_log_names_the_service_account_of_a_connection_that_is_reset_without_a_request(world):
+    async def connect_and_reset():
+        async with Client():
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+
+    world.run(connect_and_reset())
+    [line] = world.lines()
+    assert (line["pod"], line["service_account"]) == ("worker", "agent")
+
+
+def test_connections_that_are_given_up_before_their_handshake_are_summarised(world):
+    async def send_hello_and_close():
+        hello = ssl.MemoryBIO()
+        with suppress(ssl.SSLWantReadError):
+            client_context().wrap_bio(ssl.MemoryBIO(), hello, server_hostname=HOST).do_handshake()
+        _, writer = await asyncio.open_connection(HOST, 443)
+        writer.write(hello.read())
+        await asyncio.sleep(0.1)
+        writer.close()
+
+    async def behind_two_connections():
+        async with Client(), Client():
+            await asyncio.gather(*(send_hello_and_close() for _ in range(5)))
+            await asyncio.sleep(20)
+            return world.caplog.text
+
+    world.set_rules(rule(), "[limits]\ncalls_per_second = 1\nburst = 1\n")
+    assert '"refused_above_rate": 5,' in world.run(behind_two_connections())
