@@ -19,6 +19,7 @@ from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
 
 _UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
 _METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
+_UPLOAD_PER_TURN: Final = 16 * 1024
 _PLAIN_ENCODINGS: Final = frozenset(b"identity none binary 7bit 8bit utf-8 utf8 aws-chunked".split())
 """Values of Content-Encoding that servers send with a plain body. Any other value may hide a key.
 
@@ -121,8 +122,15 @@ class Exchange:
         return h11.Request(method=request.head.method, target=request.target, headers=headers)
 
     async def _upload(self) -> None:
+        sent = 0
         while type(event := await self._client.receive(flushing=self._server)) is h11.Data:
             self._server.send(event)
+            sent += len(event.data)
+            if sent >= _UPLOAD_PER_TURN:
+                # A server may answer early and close. If a write then fails, asyncio discards the answer that
+                # it has not read yet, so the event loop must get to read between the writes.
+                await asyncio.sleep(0)
+                sent = 0
         self._server.send(h11.EndOfMessage())  # without trailers, which a server may treat as headers
         await self._server.flush()
 

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -12,7 +13,7 @@ from juneau_credential_proxy import request_checks
 from juneau_credential_proxy.certificate_authority import certificate_pem
 from juneau_credential_proxy.client_connection import ClientConnection
 from juneau_credential_proxy.forwarding import Route
-from juneau_credential_proxy.http_connection import ConnectionFailed
+from juneau_credential_proxy.http_connection import BUFFER_BYTES, ConnectionFailed
 from juneau_credential_proxy.masking import Mask
 from juneau_credential_proxy.refusal import Refusal
 from juneau_credential_proxy.upstream import Upstream
@@ -57,6 +58,26 @@ def test_a_handler_of_a_few_lines_forwards_masks_refuses_and_reuses(world):
     assert world.server.heads[0].startswith(b"GET /a%25;b ")
     assert b"mine" not in world.server.heads[0]
     assert (world.server.connections, world.server.headers("X-Api-Key")) == (1, [KEY])
+
+
+def test_an_early_answer_is_read_although_more_of_the_upload_is_ready():
+    """A write to a server that has closed loses its answer, so few writes may follow that answer."""
+
+    async def upload():
+        from_client, from_server = asyncio.StreamReader(), asyncio.StreamReader()
+        to_client, to_server = (Mock(drain=AsyncMock(), is_closing=lambda: False) for _ in range(2))
+        from_client.feed_data(request(method="POST", body=bytes(4 << 20)))
+        answer = b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n"
+        asyncio.get_running_loop().call_soon(from_server.feed_data, answer)
+
+        connect = AsyncMock(return_value=(from_server, to_server))
+        connection = ClientConnection(from_client, to_client, connect=connect, wait_for_turn=AsyncMock())
+        await connection.forward(request_checks.check(await connection.read_head(), HOST), ROUTE)
+        return connection.status, sum(len(each.args[0]) for each in to_server.write.call_args_list)
+
+    status, uploaded = asyncio.run(upload())
+    assert status == 413
+    assert uploaded <= 2 * BUFFER_BYTES
 
 
 def test_a_replacement_of_another_length_is_an_error():
