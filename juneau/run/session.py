@@ -71,6 +71,7 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         confinement.warnings += advice.for_hidden(confinement)  # the guard would deny us the index
         if network.keys:
             confinement.warnings += network.keys.warnings(confinement.paths, confinement.profiles)
+            confinement.warnings += _unreadable_authorities()
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads
         guard = _guard(confinement, network)
         env: dict[str, str] = {}
@@ -142,6 +143,13 @@ def _callers_authorities() -> dict[Path, str]:
         for path in filter(None, os.environ.get(variable, "").split(":")):
             found[Path(path)] = variable
     return found
+
+
+def _unreadable_authorities() -> Iterator[str]:
+    """Yield a warning for each such path that juneau cannot read. OpenSSL skips it without an error."""
+    for path, variable in _callers_authorities().items():
+        if not os.access(path, os.R_OK):
+            yield f"--key: {variable} names {path}, which is missing or not readable, so it adds no CAs"
 
 
 def _guard(confinement: Confinement, network: Network) -> WriteGuard:

@@ -217,6 +217,13 @@ def test_the_server_is_verified(user, machine):
     assert (done.returncode, machine.api.calls) == (22, [])
 
 
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "SSL_CERT_DIR"])
+def test_missing_cas_get_a_warning(caller, variable):
+    done = caller.run(OPTION, "true", env={variable: "/etc/no-such-cas"})
+    cause = f"{variable} names /etc/no-such-cas, which is missing or not readable, so it adds no CAs"
+    assert (done.returncode, done.stderr) == (0, f"juneau: --key: {cause}\n")
+
+
 def test_the_command_cannot_add_a_ca_for_the_servers(user, machine, cwd):
     shutil.copy(machine.folder / "ca", cwd)
     (cwd / "ca").chmod(0o666)
