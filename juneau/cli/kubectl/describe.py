@@ -188,9 +188,12 @@ def audit(cluster: Cluster) -> Iterator[Finding]:
 
     yield from api_server_backends.check_reachable(cluster, cluster.objects.all(Service))
     for text in sorted(contradictions):
+        # An orphaned ingress Service still lists the claim's address, so it would send its requests to the
+        # VpcEndpoint that gets this address next.
         yield Finding(
             text,
-            "after a deletion with --cascade=orphan, delete the AllocationClaim;"
+            "after a deletion with --cascade=orphan, delete the AllocationClaim (if it is of a VpcEndpoint"
+            " with spec.ingress, first delete the Service and the EndpointSlices that juneau created for it);"
             " otherwise, if it stays, it is a defect of juneau: report it with kubectl juneau sysdump",
         )
 

@@ -195,7 +195,8 @@ def _check_pods_in_vpc(cluster: Cluster, service: Service) -> Iterator[Finding]:
             f"{service} belongs to Vpc {service.vpc}, but its Pods have hostNetwork, so they are in no Subnet"
         )
         advice = f"remove hostNetwork; or else set {ANNOTATION}vpc={DEFAULT_VPC} on the Service"
-        yield Finding(cause, f"{advice}, and create a VpcEndpoint for it in Vpc {service.vpc}")
+        advice += f", create a VpcEndpoint for it in Vpc {service.vpc}, and call the VpcEndpoint's address"
+        yield Finding(cause, advice)
         return
 
     cause = f"{service} belongs to Vpc {service.vpc}, but its Pods are in Vpc {', '.join(vpcs)}"

@@ -50,7 +50,11 @@ def check_dns_aliases(cluster: Cluster, subnet: Subnet) -> Iterator[Finding]:
         owner = _find_private_name_owner(cluster, vpc, name)
         if owner is not None:
             cause = f"{owner} hides the DNS alias {name} of {vpc}, so Pods do not reach service {service}"
-            yield Finding(cause, f"remove the alias, or change {owner} so that it does not cover this name")
+            if isinstance(owner, DNSZone):  # its domain cannot be changed
+                uncover = f"replace {owner} with a zone whose domain does not cover this name"
+            else:
+                uncover = f"change spec.dnsNames of {owner} so that they do not cover this name"
+            yield Finding(cause, f"remove the alias, or {uncover}")
         elif service not in running_services:
             yield Finding(
                 f"the DNS alias {name} gets SERVFAIL in {subnet},"

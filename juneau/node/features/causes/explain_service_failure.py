@@ -174,7 +174,7 @@ def no_backend(view: ClusterView, service: Service, port: ServicePort | None = N
         advice = f"check {what}"
     elif port is not None and service.only_local:
         text = f"{key} has internalTrafficPolicy: Local, and no ready Pod on node {view.node}"
-        return Cause(text, "run one of its Pods there, or remove the policy")
+        return Cause(text, "run one of its Pods there, or remove its internalTrafficPolicy")
     else:
         return WRONG_MAPS
     return Cause(text, advice, Reason.NO_BACKEND, key)
