@@ -115,6 +115,16 @@ def test_a_configuration_before_ours(node: CniSettings):
         assert "00-a.conflist sorts before 00-juneau.conflist: Pods cannot join a VPC" in configure(node)
 
 
+def test_a_configuration_that_is_renamed_as_advised_stays_the_cluster_network(node: CniSettings):
+    write(node, "00-a.conflist", CLUSTER)
+    write(node, "10-unused.conflist", CLUSTER | {"name": "unused"})
+    assert "sorts after 00-juneau.conflist, but still before all other files" in configure(node)
+
+    renamed = (node.conf_dir / "00-a.conflist").rename(node.conf_dir / "01-a.conflist")
+    assert configure(node) == ""
+    assert install.cluster_network(node.conf_dir) == (renamed, CLUSTER)
+
+
 async def test_it_tracks_the_cluster_networks_configuration(
     node: CniSettings, monkeypatch: pytest.MonkeyPatch
 ):

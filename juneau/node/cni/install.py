@@ -150,7 +150,9 @@ def conf_dir_problem(settings: CniSettings) -> str:
             " (wait for that network's agent, or set the value to the container runtime's directory)"
         )
     if path.name < CONFIGURATION:
-        return f"{path.name} sorts before {CONFIGURATION}: Pods cannot join a VPC (rename it)"
+        # We wrap the first of the other files, so a name that sorts later would change the cluster network.
+        remedy = f"rename it so that it sorts after {CONFIGURATION}, but still before all other files"
+        return f"{path.name} sorts before {CONFIGURATION}: Pods cannot join a VPC ({remedy})"
     return ""
 
 

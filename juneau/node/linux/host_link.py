@@ -224,7 +224,9 @@ def _take_over(name: str, peer: Any) -> int | None:
     if found and peer and (found["index"], found.get("link")) == (peer.get("link"), peer["index"]):
         return int(found["index"])
     if peer is not None:
-        raise PlaneError(f"connect {IFNAME}: it is connected elsewhere (try: ip link delete {IFNAME})")
+        # To delete the link of a running daemon would cut that daemon's Pods off from the host network.
+        remedy = f"stop the other node daemon, if one runs here; then try: ip link delete {IFNAME}"
+        raise PlaneError(f"connect {IFNAME}: it is connected elsewhere ({remedy})")
     veth.remove([name])  # the namespace of its other end is not the node's any more
     return None
 

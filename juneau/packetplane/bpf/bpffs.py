@@ -48,7 +48,11 @@ def ensure_directory(pin_path: str) -> None:
         try:
             private_directories.make(Path(pin_path), 0o700)
         except private_directories.UnsafeDirectory as err:
-            raise PlaneError(f"pin maps in {err.filename}: {err.strerror} (remove it)") from err
+            if Path(err.filename) == Path(pin_path):  # another user may have put maps there
+                raise PlaneError(f"pin maps in {pin_path}: {err.strerror} (remove it)") from err
+            # The parent may hold the pins of other programs, so it must not be removed.
+            remedy = "make root its owner, and run chmod go-w on it"
+            raise PlaneError(f"pin maps below {err.filename}: {err.strerror} ({remedy})") from err
 
 
 def is_on_bpffs(path: str) -> bool:

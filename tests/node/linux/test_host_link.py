@@ -95,6 +95,17 @@ def test_a_second_packet_plane_cannot_take_the_link(world: HostLinkTopology):
     assert "masquerade" in world.in_node("nft", "list", "ruleset"), "the first one still needs its rules"
 
 
+def test_a_link_that_another_daemon_has_left_is_deleted_as_advised(world: HostLinkTopology):
+    world.connect()
+    other = partial(host_link.connect, "jhother", world.node, MTU)
+    with pytest.raises(PlaneError, match=r"stop the other node daemon.*then try: ip link delete juneau0"):
+        run_inside(world.plane, other)
+
+    world.in_node("ip", "link", "delete", "juneau0")
+    run_inside(world.plane, other)
+    assert "jhother" in run(world.plane, "ip", "link")
+
+
 def remains(world: HostLinkTopology) -> tuple[list[str], str, str]:
     """Return the names of interfaces, the routes and the rules of the node."""
     names = [line.split()[0] for line in world.in_node("ip", "-br", "link").splitlines()]
