@@ -8,7 +8,9 @@ import pytest
 
 from juneau.control.api import resources as res
 from juneau.control.api.admission.bandwidth import RECORD as BANDWIDTH_RECORD
+from juneau.control.api.conversion.storage_keys import annotation_of, key_of
 from juneau.control.store.interface import Refused
+from juneau.model.egress_addresses import MAX_PER_CLUSTER
 from tests.control.cluster import node, parse
 from tests.control.controller_manifests import (
     GATEWAY,
@@ -21,7 +23,7 @@ from tests.control.controller_manifests import (
     record,
 )
 from tests.control.running_pods import member, set_running
-from tests.manifests.manifest_text import backends, endpoint, ours, pod, subnet, vpc, with_ip
+from tests.manifests.manifest_text import ROUTING, backends, endpoint, ours, pod, subnet, vpc, with_ip
 
 pytestmark = pytest.mark.parametrize("cluster", ["embedded"], indirect=True)
 
@@ -62,6 +64,12 @@ def put(manifest):
             await cluster.store.update(old.with_metadata(annotations=new.metadata.annotations))
 
     return step
+
+
+def with_egress_addresses(number, count=8):
+    """Return a Vpc with egress addresses of its own. Eight are the most that a Vpc can have."""
+    addresses = ", ".join(f"11.0.{number}.{last}" for last in range(1, count + 1))
+    return vpc(f"v{number}", f"{{egressAddresses: [{addresses}]}}")
 
 
 def ids(pool, last):
@@ -254,6 +262,18 @@ REFUSALS = {
         "used by Pod default/p (delete what uses it first)",
         (delete(res.Pod, "p"),),
     ),
+    "more egress addresses than a cluster can have": (
+        [with_egress_addresses(number) for number in range(MAX_PER_CLUSTER // 8)],
+        vpc("shop", "{egressAddresses: [203.0.113.7]}"),
+        "(remove one that no NATGateway uses)",
+        (with_egress_addresses(0, count=7),),
+    ),
+    "Service routing beside a Subnet in the Service CIDR": (
+        (vpc("shop"), subnet("a", "shop", "10.96.0.0/24")),
+        vpc("shop", ROUTING),
+        "or replace the Subnet)",
+        (delete(res.Subnet, "a"), subnet("a", "shop")),
+    ),
 }
 
 
@@ -267,6 +287,45 @@ async def test_after_the_advice_of_a_refusal_the_same_change_is_admitted(
     assert advice in str(refused.value)
 
     await run(cluster, (*cure, change))
+
+
+def table(via):
+    return ours("RouteTable", "t", f"{{vpc: shop, routes: [{{dst: 192.168.0.0/16, via: {{{via}}}}}]}}")
+
+
+ROUTER = "router: {namespace: default, name: web}"
+CORRECTIONS = {
+    "an egress address twice": (
+        vpc("shop", "{egressAddresses: [198.51.100.7, 198.51.100.7]}"),
+        "(remove one of the two)",
+        [vpc("shop", EGRESS)],
+    ),
+    "overlapping CIDRs of a pool": (
+        vpc("shop", POOL % "10.80.255.0/28, 10.80.255.0/29"),
+        "(remove one of the two)",
+        [vpc("shop", POOL % "10.80.255.0/28"), vpc("shop", POOL % "10.80.255.0/29")],
+    ),
+    "overlapping routed CIDRs": (
+        vpc("default", "{routedCIDRs: [10.64.0.0/16, 10.64.0.0/17]}"),
+        "(remove one of the two)",
+        [vpc("default", "{routedCIDRs: [10.64.0.0/16]}"), vpc("default", "{routedCIDRs: [10.64.0.0/17]}")],
+    ),
+    "a router in a route of another type": (
+        table(f"type: blackhole, {ROUTER}"),
+        "(remove it, or set via.type to router)",
+        [table("type: blackhole"), table(f"type: router, {ROUTER}")],
+    ),
+}
+
+
+@pytest.mark.parametrize(("wrong", "advice", "corrections"), CORRECTIONS.values(), ids=CORRECTIONS)
+async def test_a_manifest_that_is_corrected_as_advised_is_admitted(cluster, wrong, advice, corrections):
+    await run(cluster, SHOP)
+    with pytest.raises(Refused) as refused:
+        await run(cluster, [wrong])
+    assert advice in str(refused.value)
+
+    await run(cluster, corrections)
 
 
 WARNINGS = {
@@ -308,3 +367,79 @@ async def test_the_advice_for_limits_that_a_rollback_has_removed(cluster):
 
     others = {key: text for key, text in stored.metadata.annotations.items() if key != BANDWIDTH_RECORD}
     assert warnings_about(cluster, await cluster.store.update(stored.with_metadata(annotations=others))) == []
+
+
+async def test_the_advice_for_a_backup_that_is_applied_over_a_newer_vpc(cluster):
+    await run(cluster, [vpc("shop")])
+    first = cluster.get(res.Vpc, "shop")
+    backup = parse(vpc("shop"))[0].with_metadata(annotations=annotation_of(first))
+    await run(cluster, [delete(res.Vpc, "shop"), vpc("shop")])
+    newer_key = key_of(cluster.get(res.Vpc, "shop"))
+    [warning] = warnings_about(cluster, backup)
+    assert "delete the Vpc and then apply the backup" in warning
+    assert f"services then no longer find the data of {newer_key}" in warning
+
+    await run(cluster, [delete(res.Vpc, "shop"), backup])
+    assert key_of(cluster.get(res.Vpc, "shop")) == key_of(first)
+
+
+async def test_the_advice_for_a_new_pod_in_a_subnet_that_is_being_deleted(cluster):
+    # Only a deployment tool, such as Helm, may delete a Subnet that is in use.
+    release = {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "default"}
+    of_helm = parse(subnet("a", "shop"))[0].with_metadata(annotations=release)
+    await run(cluster, (vpc("shop"), of_helm, pod("p", "a"), delete(res.Subnet, "a")))
+    [warning] = warnings_about(cluster, *parse(pod("q", "a")))
+    assert "delete its Pods, wait until it is gone, and create it again" in warning
+
+    await cluster.delete(res.Pod, "p")
+    assert cluster.objects.get(res.Subnet, "a") is None
+    await run(cluster, SHOP)
+    assert warnings_about(cluster, *parse(pod("q", "a"))) == []
+
+
+async def test_the_advice_for_a_grant_that_would_outlive_its_vpc(cluster):
+    await run(cluster, (vpc("shop"), with_ip("web", owner="shop")))
+    shop = cluster.get(res.Vpc, "shop")
+    [warning] = cluster.warn(cluster.objects, None, shop)
+    assert "Service default/web still belongs to it" in str(warning)
+    assert "change or delete it" in str(warning)
+
+    await cluster.delete(res.Service, "web")
+    assert cluster.warn(cluster.objects, None, shop) == []
+
+
+async def test_the_advice_for_a_shared_service_with_an_empty_list_of_consumers(cluster):
+    shared, consumers = (
+        f"{res.ANNOTATION}shared-service",
+        f"{res.ANNOTATION}shared-service-allowed-consumer-vpcs",
+    )
+    [web] = parse(with_ip("web"))
+    [warning] = warnings_about(cluster, web.with_metadata(annotations={shared: "true", consumers: ""}))
+    assert f"to share it with none, remove {shared}" in warning
+
+    corrected = web.with_metadata(annotations={consumers: ""})
+    assert warnings_about(cluster, corrected) == []
+    await run(cluster, [corrected])
+    assert not cluster.get(res.Service, "web").shared
+
+
+@pytest.mark.parametrize(
+    ("field", "text"), [("allowedDomains", "[example.org]"), ("egressAddress", "198.51.100.7")]
+)
+async def test_a_gateway_that_a_rollback_has_pruned_is_recreated_without_the_field(cluster, field, text):
+    plain = ours("NATGateway", "out", "{vpc: shop}")
+    await run(cluster, (vpc("shop", EGRESS), ours("NATGateway", "out", f"{{vpc: shop, {field}: {text}}}")))
+
+    # An earlier CRD removes the field, and its table id in the status.
+    await cluster.stop()
+    await cluster.write(plain)
+    pruned = cluster.get(res.NATGateway, "out")
+    await cluster.store.update_status(pruned.model_copy(update={"status": type(pruned.status)()}))
+    await cluster.start()
+    await cluster.settled()
+    assert cluster.state(res.NATGateway, "out").message == (
+        f"a rollback has removed spec.{field}: set it again, or recreate the gateway without it"
+    )
+
+    await run(cluster, (delete(res.NATGateway, "out"), plain))
+    assert cluster.state(res.NATGateway, "out").status == "True"

@@ -41,4 +41,5 @@ def warn_if_key_is_not_restored(written: Vpc, old: Vpc) -> Iterator[Refusal]:
     key = recorded_key(written)
     if key and key != key_of(old):
         cause = f"its storage key stays {key_of(old)}, so services do not find the data of {key}"
-        yield Refusal(cause, "to restore that key, delete the Vpc and then apply the backup")
+        hint = "to restore that key, delete the Vpc and then apply the backup"
+        yield Refusal(cause, f"{hint}; services then no longer find the data of {key_of(old)}")
