@@ -4,6 +4,7 @@ import importlib.machinery
 import importlib.util
 import json
 import marshal
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -157,6 +158,14 @@ def test_an_ambiguous_import_is_refused_and_names_both_files(load, job, other, r
     error = load("mock.py", {"mock.py": "from helper import value", other: "", **HELPER}, readable)["error"]
     assert f"'{job / 'helper.py'}'" in error
     assert f"'{job / Path(other).parts[0]}'" in error
+
+
+def test_an_ambiguous_import_works_once_the_planted_file_is_removed(load, job):
+    files = {"mock.py": "from helper import value", "helper/__init__.py": "value = 2", **HELPER}
+    assert "the command can have written one (remove that)" in load("mock.py", files)["error"]
+
+    shutil.rmtree(job / "helper")
+    assert load("mock.py")["value"] == 1
 
 
 def test_what_is_needed_becomes_read_only_and_nothing_else(load):
