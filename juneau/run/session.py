@@ -163,7 +163,8 @@ def _guard(confinement: Confinement, network: Network) -> WriteGuard:
         # OpenSSL reads these past the guard. If the command added a CA, another server could get a key.
         for path, variable in _callers_authorities().items():
             if not guard.protect(path):
-                raise RunError(f"--key: the command could change {path}, which {variable} names (move it)")
+                remedy = f"set {variable} to a path outside the directories that the command can write"
+                raise RunError(f"--key: the command could change {path}, which {variable} names ({remedy})")
     if network.handlers:
         from juneau.run import handler_files
 

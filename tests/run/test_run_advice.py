@@ -69,3 +69,15 @@ def test_a_key_in_a_file_that_can_be_hidden(user, cwd):
 
     done = user.run(OPTION, *option.split(), "cat", ".env")
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_a_directory_of_cas_that_the_command_can_write(user, cwd):
+    (cwd / "cas").mkdir()
+    options = OPTION, "--allow-write=cas", "true"
+    refusal = user.run(*options, env={"SSL_CERT_DIR": "cas"}).stderr
+    assert "(set SSL_CERT_DIR to a path outside the directories that the command can write)" in refusal
+
+    # It is not enough to move the CAs: the command could create the path that the variable still names.
+    moved = (cwd / "cas").rename(cwd.parent / "readable/cas")
+    assert "the command could change cas" in user.run(OPTION, "true", env={"SSL_CERT_DIR": "cas"}).stderr
+    user.ok(OPTION, "true", env={"SSL_CERT_DIR": str(moved)})
