@@ -276,3 +276,32 @@ def test_an_egress_address_on_the_wrong_interfaces(interfaces, advice):
         cluster.addresses["one"].pop(address, None)
         cluster.addresses["two"][address] = "eth0"
         assert_cured(cluster)
+
+
+# Webhooks of tenants
+
+
+@pytest.mark.parametrize("cure", ["serve the ClusterIP", "open the port", "move the Service"])
+def test_a_webhook_that_the_api_server_cannot_call(cure):
+    target = {"service": {"namespace": "default", "name": "web", "port": 80}}
+    hook = {"kind": "ValidatingWebhookConfiguration", "metadata": {"name": "db"}}
+    hook["webhooks"] = [{"clientConfig": target}]
+    provider = network("red", "10.81.0.0/24", service={"provider": {"natSourceSubnet": "red"}})
+    with world(*provider, pod("web", "red"), service("web", "red")) as cluster:
+        others = cluster.items
+        cluster.items = lambda *words: [hook] if words[0].startswith("validating") else others(*words)
+        advice = advice_of(cluster, "audit")
+
+        if cure == "serve the ClusterIP":
+            assert "create a VpcEndpoint for it in Vpc default, with serveClusterIP: true" in advice
+            cluster.apply(ours("Vpc", "default", endpointPool={"cidrs": ["10.70.0.0/28"]}))
+            cluster.apply(endpoint("web", "default", serveClusterIP=True))
+        elif cure == "open the port":
+            assert "list its targetPort in the clusterPorts of a routed Subnet" in advice
+            cluster.apply(ours("Vpc", "default", routedCIDRs=["10.81.0.0/16"]))
+            cluster.apply(ours("Subnet", "red", vpc="red", cidr="10.81.0.0/24", clusterPorts=[80]))
+        else:
+            assert "annotations juneau.loutres.me/vpc=default and juneau.loutres.me/subnet=default" in advice
+            cluster.delete(res.Pod, "web", "default")
+            cluster.apply(pod("web", "default"), service("web", "default"))
+        assert_cured(cluster)

@@ -7,6 +7,7 @@ test_pod_addresses.py for the reason NameTaken.
 import pytest
 
 from juneau.control.api import resources as res
+from juneau.control.api.admission import vpcs_subnets_route_tables
 from juneau.control.api.admission.bandwidth import RECORD as BANDWIDTH_RECORD
 from juneau.control.api.conversion.storage_keys import annotation_of, key_of
 from juneau.control.store.interface import Refused
@@ -443,3 +444,14 @@ async def test_a_gateway_that_a_rollback_has_pruned_is_recreated_without_the_fie
 
     await run(cluster, (delete(res.NATGateway, "out"), plain))
     assert cluster.state(res.NATGateway, "out").status == "True"
+
+
+async def test_the_advice_for_a_vpc_with_too_many_subnets(cluster, monkeypatch):
+    monkeypatch.setattr(vpcs_subnets_route_tables, "MAX_SUBNETS", 1)
+    await run(cluster, SHOP)
+    second = subnet("b", "shop", "10.80.1.0/24")
+    with pytest.raises(Refused, match=r"\(delete one, or use another Vpc\)"):
+        await run(cluster, [second])
+
+    await run(cluster, (vpc("other"), subnet("c", "other", "10.80.1.0/24")))
+    await run(cluster, (delete(res.Subnet, "a"), second))
