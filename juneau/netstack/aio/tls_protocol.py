@@ -54,7 +54,9 @@ class _PerThread(threading.local):
 _per_thread: Final = _PerThread()
 
 
-class _Transport(TlsTransport):
+class _SSLProtocolTransport(TlsTransport):
+    """It has the name of asyncio's class, by which some programs recognise TLS."""
+
     def close(self) -> None:
         # If asyncio's transport is closed twice, its other methods raise AttributeError from then on.
         if not self.is_closing():
@@ -74,7 +76,7 @@ class TlsProtocol(TlsInternals):
         super().__init__(*args, **options)
         self.max_size = PIECE  # and later decrypts this much at once
         self._set_read_buffer_limits(PIECE)
-        tls_transport_of(self).__class__ = _Transport
+        tls_transport_of(self).__class__ = _SSLProtocolTransport
         if options.get("ssl_shutdown_timeout") is not None:
             self._has_own_shutdown_timeout = True
         self._decrypts_at_once = False
