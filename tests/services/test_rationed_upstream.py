@@ -161,6 +161,36 @@ def test_a_paused_protocol_gets_nothing_and_loses_nothing(vpc):
     assert b"".join(vpc.pieces) == LINES
 
 
+def test_what_does_not_fit_the_buffer_of_a_paused_protocol_stays_in_the_kernel(vpc):
+    class SmallReads(asyncio.BufferedProtocol):
+        def __init__(self):
+            self.has_read = asyncio.Event()
+
+        def connection_made(self, transport):
+            self.transport = transport
+
+        def get_buffer(self, sizehint):
+            return bytearray(1_000)
+
+        def buffer_updated(self, nbytes):
+            self.transport.pause_reading()
+            self.has_read.set()
+
+    async def main():
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            sock = socket.create_connection(listener.getsockname())
+            with listener.accept()[0] as server:
+                server.sendall(bytes(20_000))
+            sock.recv(20_000, socket.MSG_PEEK | socket.MSG_WAITALL)
+
+        transport, protocol = await asyncio.get_running_loop().create_connection(SmallReads, sock=sock)
+        with closing(transport), socket.socket(fileno=os.dup(sock.fileno())) as same_socket:
+            await protocol.has_read.wait()
+            assert len(same_socket.recv(20_000, socket.MSG_PEEK)) == 19_000
+
+    vpc.run(main())
+
+
 def test_held_data_goes_to_a_new_protocol(vpc):
     async def main():
         def switch(data):

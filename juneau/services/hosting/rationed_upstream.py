@@ -25,6 +25,8 @@ else:
     _Loop = object
 
 _NOTHING: Final = b""
+_SCRATCH: Final = memoryview(bytearray(256 * 1024))
+"""The buffer for each read from the kernel. The connections share it, because one thread serves all VPCs."""
 
 
 class RationedUpstream(_Loop):
@@ -49,7 +51,7 @@ class RationedUpstream(_Loop):
         return receiver.transport, receiver.first_protocol
 
 
-class _Receiver(asyncio.Protocol):
+class _Receiver(asyncio.BufferedProtocol):
     """The protocol of the kernel's transport. It passes each event to a `RationedTransport`."""
 
     def __init__(self, transport: RationedTransport) -> None:
@@ -59,8 +61,15 @@ class _Receiver(asyncio.Protocol):
     def connection_made(self, transport: Any) -> None:
         self.transport.on_connected(transport)
 
-    def data_received(self, data: bytes) -> None:
-        self.transport.on_data(data)
+    def get_buffer(self, sizehint: int) -> memoryview:
+        protocol = self.transport.get_protocol()
+        if isinstance(protocol, asyncio.BufferedProtocol):
+            # Its buffer may be small to limit the memory of a stalled connection, so we must hold no more.
+            return _SCRATCH[: memoryview(protocol.get_buffer(sizehint)).nbytes]
+        return _SCRATCH
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.transport.on_data(bytes(_SCRATCH[:nbytes]))
 
     def eof_received(self) -> bool:
         self.transport.on_eof()
