@@ -308,8 +308,10 @@ class ConnectionDataPump:
             if not size:
                 return False
 
-        # If much data waits, a StreamReader may for a short time fetch more by itself (`read_ahead`).
-        self._read_ahead_until = scheduler.clock() + QUICK_US if waiting_bytes > READ_CHUNK else 0
+        # If much data waits, a StreamReader may for a short time fetch more by itself (`read_ahead`), unless
+        # the budget has just given it less than a whole chunk.
+        may_read_ahead = waiting_bytes > READ_CHUNK and size == self.read_chunk
+        self._read_ahead_until = scheduler.clock() + QUICK_US if may_read_ahead else 0
 
         # A protocol that has answered the last data with one write will probably do so again.
         if self._writes_since_read == 1:

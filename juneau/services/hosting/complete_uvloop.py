@@ -9,7 +9,8 @@ remain:
 - `sendfile` copies the file in blocks, and does not refuse a `write` meanwhile.
 - `loop.time()` has a resolution of one millisecond.
 - If an upstream server's connection is already lost, the `write` of its transport raises RuntimeError, where
-  asyncio's own loop discards the data. The `write` of a StreamWriter is corrected: see `patch_stream_writer`.
+  asyncio's own loop discards the data. That is corrected for a StreamWriter (`patch_stream_writer`), and for
+  the connections that a VPC's code opens (`rationed_upstream`).
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ async def with_buffered_protocol(worker):
     return await worker.create_server(Server)
 
 
-async def with_reads(worker, read=lambda reader: reader.read(2**20)):
+async def with_reads(worker, read=lambda reader: reader.read(2**20), **options):
     async def handle(reader, writer):
         try:
             while data := await read(reader):
@@ -99,7 +99,7 @@ async def with_reads(worker, read=lambda reader: reader.read(2**20)):
         finally:
             writer.close()
 
-    return await worker.start_server(handle)
+    return await worker.start_server(handle, **options)
 
 
 async def with_wait_for(worker):
@@ -128,6 +128,12 @@ async def test_a_burst_comes_in_portions_of_2_ms_however_it_is_read(worker, star
     assert max(pauses[2:]) <= 2_000
     assert len(pauses) < 160  # 300 ms of work, so the portions are no smaller than necessary
     assert b"".join(worker.pieces) == BURST
+
+
+async def test_a_reader_with_a_small_limit_cannot_fetch_more_than_its_portion(worker):
+    data = b"m" * 600_000  # so much that a quick reader may read ahead
+    (await worker.connect(await with_reads(worker, limit=256))).write(data)
+    assert max(await worker.pauses_until(len(data))) == 3 * 4 * KIB
 
 
 async def test_a_stack_that_is_alone_delivers_all_that_has_arrived():
