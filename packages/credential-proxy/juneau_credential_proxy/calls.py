@@ -83,18 +83,23 @@ class Call:
         record = self.record
         record.method = checked.method
         request = prepare_for_rules(checked)
-        pod, _ = self._judge(request)  # a call that no rule allows need not wait for an open call to end
+        pod, rule = self._judge(request)  # a call that no rule allows need not wait for an open call to end
 
-        async with self._vpc.quota.open_call(pod.uid):
-            _, rule = self._judge(request)  # the Pod or the rules may have changed while the call waited
+        quota = self._vpc.quota
+        must_wait = not quota.try_to_open_call(pod.uid)
+        if must_wait:
+            await quota.wait_to_open_call(pod.uid)
+        try:
+            if must_wait:
+                _, rule = self._judge(request)  # the Pod or the rules may have changed meanwhile
             record.is_allowed = True
             record.key_file = rule.key_file
             self._origin.counters["forwarded"] += 1
             self._grant = _Grant(request, rule, self._vpc.secret.current)
-            try:
-                await self._connection.forward(request.forwarded, rule.route(checked))
-            finally:
-                self._grant = None
+            await self._connection.forward(request.forwarded, rule.route(checked))
+        finally:
+            self._grant = None
+            quota.close_call(pod.uid)
 
     def _judge(self, request: RuledRequest) -> tuple[PodIdentity, Rule]:
         """Return the calling Pod and the rule that allows its call. Raises Refusal or _GivenUp."""

@@ -58,6 +58,8 @@ class MessageHeaders:
 
     def get_list(self, lower_name: bytes) -> list[bytes]:
         """Return the elements of a header that is a list, in lower case and without the empty elements."""
+        if lower_name not in self._values:
+            return []
         return [element for part in self.get(lower_name).split(b",") if (element := part.strip())]
 
     def passed_on(self, *, also_without: Iterable[bytes] = ()) -> Headers:

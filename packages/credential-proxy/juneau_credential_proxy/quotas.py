@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from juneau_credential_proxy.refusal import Reason, Refusal
@@ -102,30 +102,46 @@ class VpcQuota:
         rate = limits.calls_per_second * _HANDSHAKES_PER_CALL
         return self._handshakes.take(rate, limits.burst * _HANDSHAKES_PER_CALL)
 
-    @asynccontextmanager
-    async def open_call(self, pod_uid: str) -> AsyncIterator[None]:
-        """Count a call as open during this block. If the Pod or its VPC has too many open calls, first wait
-        until one of them ends. Raises Refusal if the call cannot wait.
+    def try_to_open_call(self, pod_uid: str) -> bool:
+        """Count a call as open until `close_call` and return True, or return False if it must wait."""
+        if self._waiting_to_open:
+            self._open_waiting_calls()  # they come first, if the operator has just raised a limit
+
+        limits = self._limits()
+        is_pod_at_limit = self._open_by_pod[pod_uid] >= limits.open_calls_per_pod
+        if is_pod_at_limit or self._open_by_pod.total() >= limits.open_calls:
+            return False
+        self._open_by_pod[pod_uid] += 1
+        return True
+
+    async def wait_to_open_call(self, pod_uid: str) -> None:
+        """Wait until an open call has ended, and count this call as open until `close_call`. Raises Refusal
+        if the call cannot wait.
         """
+        if len(self._waiting_to_open) >= _MOST_WAITING_CALLS:
+            raise self._open_calls_refusal(pod_uid)
+
         may_open = asyncio.Event()
         self._waiting_to_open[may_open] = pod_uid
         try:
-            self._open_waiting_calls()
-            if not may_open.is_set() and len(self._waiting_to_open) <= _MOST_WAITING_CALLS:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_LONGEST_WAIT_S):
-                        await may_open.wait()
-            if not may_open.is_set():
-                raise self._open_calls_refusal(pod_uid)
-            yield
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LONGEST_WAIT_S):
+                    await may_open.wait()
+        except asyncio.CancelledError:
+            if may_open.is_set():  # it was counted just before the cancellation
+                self.close_call(pod_uid)
+            raise
         finally:
-            if may_open.is_set():
-                self._open_by_pod[pod_uid] -= 1
-                if not self._open_by_pod[pod_uid]:
-                    del self._open_by_pod[pod_uid]
-                self._open_waiting_calls()
-            else:
-                del self._waiting_to_open[may_open]
+            self._waiting_to_open.pop(may_open, None)
+        if not may_open.is_set():
+            raise self._open_calls_refusal(pod_uid)
+
+    def close_call(self, pod_uid: str) -> None:
+        self._open_by_pod[pod_uid] -= 1
+        if not self._open_by_pod[pod_uid]:
+            del self._open_by_pod[pod_uid]
+        if self._waiting_to_open:
+            self._open_waiting_calls()
 
     def _open_waiting_calls(self) -> None:
         limits = self._limits()

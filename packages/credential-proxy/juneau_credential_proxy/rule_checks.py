@@ -26,9 +26,12 @@ def prepare_for_rules(request: CheckedRequest) -> RuledRequest:
     """Raises Refusal."""
     # apt asks a flat repository for /./Packages. Neither the rules nor the server get that segment, so they
     # cannot disagree on it.
-    text = _SINGLE_DOT.sub("", path_text(request.target))
-    _, question_mark, query = request.target.partition(b"?")
-    target = text.encode("latin-1") + question_mark + query
+    text = path_text(request.target)
+    if "/./" in text:
+        text = _SINGLE_DOT.sub("", text)
+        _, question_mark, query = request.target.partition(b"?")
+        request = replace(request, target=text.encode("latin-1") + question_mark + query)
+
     if len(text) > LONGEST_PATH:
         raise Refusal(Reason.LONG_TARGET, f"the path has more than {LONGEST_PATH} characters")
     try:
@@ -38,4 +41,4 @@ def prepare_for_rules(request: CheckedRequest) -> RuledRequest:
 
     if request.method not in METHODS:
         raise Refusal(Reason.NO_RULE, f"no rule can allow the method {request.method:.16}")
-    return RuledRequest(request.method, path, replace(request, target=target))
+    return RuledRequest(request.method, path, request)
