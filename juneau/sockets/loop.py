@@ -235,7 +235,7 @@ class ScopedLoop(SocketCalls):
         """
         if not isinstance(transport, TcpTransport) and not asyncio_internals.is_tls_transport(transport):
             return await super().start_tls(transport, protocol, sslcontext, **options)
-        timeouts = tls.TlsTimeouts(*(options.pop(name, None) for name in _TIMEOUTS))
+        timeouts = tls.take_timeouts(options)
         return await tls.start_tls(transport, protocol, sslcontext, timeouts=timeouts, **options)
 
     # UDP

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from ssl import SSLContext
-from typing import NamedTuple, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from juneau.netstack.aio.asyncio_internals import (
     SSLProtocol,
@@ -26,6 +26,11 @@ class TlsTimeouts(NamedTuple):
 
     handshake: float | None = None
     shutdown: float | None = None
+
+
+def take_timeouts(options: dict[str, Any]) -> TlsTimeouts:
+    """Remove the two timeouts of TLS from the keyword arguments of a loop's method, and return them."""
+    return TlsTimeouts(options.pop("ssl_handshake_timeout", None), options.pop("ssl_shutdown_timeout", None))
 
 
 def is_context(value: object) -> TypeGuard[SSLContext]:

@@ -70,7 +70,7 @@ class KernelTls(_Loop):
             protocol,
             None if context is True else context,
             handshake,
-            _take_timeouts(options),
+            tls.take_timeouts(options),
             server_side=server_side,
             server_hostname=name,
         )
@@ -93,7 +93,7 @@ class KernelTls(_Loop):
     ) -> asyncio.Transport | None:
         if not (hasattr(transport, "write") and hasattr(transport, "pause_reading")):
             raise TypeError(f"transport {transport!r} is not supported by start_tls()")
-        timeouts = _take_timeouts(options)
+        timeouts = tls.take_timeouts(options)
         return await tls.start_tls(transport, protocol, sslcontext, timeouts=timeouts, **options)
 
     async def create_unix_server(
@@ -104,13 +104,7 @@ class KernelTls(_Loop):
             return await super().create_unix_server(protocol_factory, *args, **options)
 
         context = options.pop("ssl")
-        timeouts = _take_timeouts(options)
+        timeouts = tls.take_timeouts(options)
         return await super().create_unix_server(
             lambda: tls.server_protocol(self, protocol_factory(), context, timeouts), *args, **options
         )
-
-
-def _take_timeouts(options: dict[str, Any]) -> tls.TlsTimeouts:
-    return tls.TlsTimeouts(
-        options.pop("ssl_handshake_timeout", None), options.pop("ssl_shutdown_timeout", None)
-    )
