@@ -37,12 +37,11 @@ class FrameMasker:
         self._is_final = False
         self._message_opcode = _CONTINUATION  # for the next fragment that the client gets
 
-    def feed(self, piece: bytes) -> bytes:
-        """Return the bytes to pass on to the client. Raises InvalidFrame."""
-        return b"".join(self.feed_in_parts(piece))
-
     def feed_in_parts(self, piece: bytes) -> Iterator[bytes]:
-        """Yield the result of `feed` in parts, so that other tasks can run between thousands of frames."""
+        """Yield the bytes to pass on to the client. Raises InvalidFrame.
+
+        They come in parts, so that other tasks can run between thousands of frames.
+        """
         data = self._incomplete_header + piece
         self._incomplete_header = b""
         output: list[bytes] = []

@@ -81,7 +81,7 @@ def test_a_real_client_reads_the_masked_messages(messages, cuts):
     client = Protocol(Side.CLIENT)
     masker = FrameMasker(MASKS)
     for piece in cut(wire, cuts):
-        client.receive_data(masker.feed(piece))
+        client.receive_data(b"".join(masker.feed_in_parts(piece)))
     assert client.parser_exc is None
 
     received = []
@@ -99,10 +99,10 @@ def test_a_real_client_reads_the_masked_messages(messages, cuts):
 def test_a_message_of_one_frame_passes_unchanged_also_byte_by_byte(size):
     wire = Frame(Opcode.BINARY, bytes(size)).serialize(mask=False) * 2
     masker = FrameMasker(MASKS)
-    assert b"".join(map(masker.feed, cut(wire, range(12)))) == wire
+    assert b"".join(part for piece in cut(wire, range(12)) for part in masker.feed_in_parts(piece)) == wire
 
 
 @pytest.mark.parametrize("header", [b"\xc1\x01", b"\x81\x81", b"\x09\x00", b"\x82\x7f" + b"\xff" * 8])
 def test_a_frame_that_cannot_be_searched_is_refused(header):
     with pytest.raises(InvalidFrame):
-        FrameMasker(MASKS).feed(header)
+        list(FrameMasker(MASKS).feed_in_parts(header))
