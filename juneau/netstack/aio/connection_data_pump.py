@@ -297,6 +297,7 @@ class ConnectionDataPump:
         waiting_bytes = rcv.chunks.size
         budget = scheduler.rationing
         ration = None
+        is_tls = False
         if (
             budget is not None
             and not is_read_ahead
@@ -327,7 +328,8 @@ class ConnectionDataPump:
         finally:
             self._read_scheduled = was_scheduled
             if ration is not None and budget is not None:
-                budget.end_delivery(ration, waiting_bytes - rcv.chunks.size, rcv.chunks.size)
+                has_answered = None if is_tls else self._has_written  # TLS also writes by itself
+                budget.end_delivery(ration, waiting_bytes - rcv.chunks.size, rcv.chunks.size, has_answered)
         self._wakes_at_delivery = scheduler.wakes
 
         if conn.in_ready_queue:
@@ -342,6 +344,9 @@ class ConnectionDataPump:
         elif rcv.chunks.size or rcv.fin_seq is not None or conn.close_reason is not None:
             self._schedule_read()
         return True
+
+    def _has_written(self) -> bool:
+        return self._writes_since_read > 0
 
     def _on_turn(self) -> None:
         reason = self.conn.close_reason

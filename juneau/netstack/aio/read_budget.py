@@ -97,11 +97,12 @@ class Countdown:
 class Ration:
     """What the budget knows of one connection."""
 
-    __slots__ = ("is_split", "is_waiting", "may_grow", "portion", "timed_at", "timing")
+    __slots__ = ("answers_at_once", "is_split", "is_waiting", "may_grow", "portion", "timed_at", "timing")
 
     def __init__(self) -> None:
         self.portion = FIRST_PORTION
         self.may_grow = False
+        self.answers_at_once = False  # its last timed delivery was answered in the first iteration
         self.is_split = False  # the last delivery has left data behind, so what waits is no whole message
         self.is_waiting = False  # the connection is in the queue for a later turn
         self.timing: _Timing | None = None  # None unless its last delivery is still being timed
@@ -111,7 +112,10 @@ class Ration:
 class _Timing:
     """The measurement of the work that one delivery causes, or that one reader does after it has yielded."""
 
-    __slots__ = ("began_at", "charged_us", "delivered_bytes", "holds_turn", "hops_left", "ration", "spent_us")
+    __slots__ = (
+        "began_at", "charged_us", "delivered_bytes", "has_answered", "holds_turn", "hops_left", "ration",
+        "spent_us",
+    )  # fmt: skip
 
     def __init__(self, ration: Ration | None, hops: int) -> None:
         self.ration = ration
@@ -121,6 +125,7 @@ class _Timing:
         self.spent_us = 0
         self.charged_us = 0  # what has been taken from the budget so far
         self.holds_turn = True
+        self.has_answered: Callable[[], bool] | None = None  # it is asked once, after the first iteration
 
 
 class ReadBudget:
@@ -193,15 +198,29 @@ class ReadBudget:
         if waiting_bytes > WHOLE_BYTES or ration.is_split:
             size = min(size, max(ration.portion, TLS_PORTION) if is_tls else ration.portion)
 
-        # Following the work through further iterations is costly, so it needs a reason.
+        # Each further iteration through which the work is followed costs a system call, so that needs a
+        # reason. A handler that has answered at once will probably answer the next short request at once too.
         could_grow = size < waiting_bytes and ration.portion < MAX_PORTION
-        timing = ration.timing = self._begin_timing(ration, HOPS if could_grow or self._times_all else 1)
+        ends_at_once = ration.answers_at_once and waiting_bytes <= SHORT_BYTES
+        is_followed = could_grow or (self._times_all and not ends_at_once)
+        timing = ration.timing = self._begin_timing(ration, HOPS if is_followed else 1)
         timing.began_at = now
         return size
 
-    def end_delivery(self, ration: Ration, delivered_bytes: int, left_bytes: int) -> None:
+    def end_delivery(
+        self,
+        ration: Ration,
+        delivered_bytes: int,
+        left_bytes: int,
+        has_answered: Callable[[], bool] | None = None,
+    ) -> None:
+        """Finish what `begin_delivery` has begun. `has_answered` returns whether the application has written
+        to the connection since this delivery. It is None if the caller cannot know that.
+        """
         timing = ration.timing
         assert timing is not None
+        timing.has_answered = has_answered
+        ration.answers_at_once = False
         ration.is_split = left_bytes > 0
         timing.delivered_bytes = delivered_bytes
         timing.spent_us = self._clock() - timing.began_at
@@ -293,6 +312,10 @@ class ReadBudget:
     def _after_tasks(self, timing: _Timing) -> None:
         now = self._clock()
         timing.spent_us += now - timing.began_at
+        if timing.has_answered is not None and timing.ration is not None:
+            timing.ration.answers_at_once = timing.has_answered()
+            timing.has_answered = None
+
         if timing.hops_left:
             self._loop.call_soon(self._after_tasks, timing)
             if timing.delivered_bytes > SHORT_BYTES:

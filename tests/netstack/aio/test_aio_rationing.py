@@ -8,6 +8,7 @@ import asyncio
 import random
 import socket
 import struct
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
@@ -286,6 +287,53 @@ async def test_the_time_of_a_slow_handler_is_counted_even_for_tiny_requests(work
         await worker.pauses_until(number + 1)
     await worker.close()
     assert worker.budget.busy_us == 5 * 50_000
+
+
+async def with_answers(worker):
+    """Answer `?` at once. For any other request, compute for 50 ms in a later iteration, and then answer."""
+
+    async def handle(reader, writer):
+        with suppress(ConnectionError):
+            while request := await reader.read(100):
+                if request != b"?":
+                    await asyncio.sleep(0)
+                    worker.now_us += 50_000
+                writer.write(request)
+        writer.close()
+
+    reader, writer = await worker.open_connection(addr_of(await worker.start_server(handle)))
+    worker.writers.append(writer)
+
+    async def ask(request):
+        await asyncio.sleep(0.01)  # after this pause, the stack times every delivery
+        writer.write(request)
+        assert await reader.read(100) == request
+
+    return ask
+
+
+@pytest.mark.interpreted
+async def test_timing_a_request_that_is_answered_at_once_takes_no_further_iterations(worker, monkeypatch):
+    """Each iteration is a system call, and on a busy machine a stack often pauses and then times all."""
+    ask = await with_answers(worker)
+    await ask(b"?")
+    await asyncio.sleep(0.01)
+
+    iterations = []
+    after_tasks = worker.budget._after_tasks
+    monkeypatch.setattr(worker.budget, "_after_tasks", lambda timing: iterations.append(after_tasks(timing)))
+    for _ in range(3):
+        await ask(b"?")
+    await asyncio.sleep(0.01)
+    assert len(iterations) == 3
+
+
+async def test_a_handler_that_no_longer_answers_at_once_is_counted_from_its_second_slow_request(worker):
+    ask = await with_answers(worker)
+    for request in b"?", b"?", b"slow", b"slow", b"slow":
+        await ask(request)
+    await asyncio.sleep(0.01)
+    assert worker.budget.busy_us == 2 * 50_000
 
 
 @pytest.mark.slow
