@@ -19,6 +19,7 @@ from juneau_credential_proxy.websocket_masking import FrameMasker, InvalidFrame
 
 _UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
 _METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
+_END_OF_MESSAGE: Final = h11.EndOfMessage()
 _UPLOAD_PER_TURN: Final = 16 * 1024
 _PLAIN_ENCODINGS: Final = frozenset(b"identity none binary 7bit 8bit utf-8 utf8 aws-chunked".split())
 """Values of Content-Encoding that servers send with a plain body. Any other value may hide a key.
@@ -111,7 +112,7 @@ class Exchange:
 
         headers = [
             (b"Host", route.upstream.host.encode()),
-            *request.headers.passed_on(also_without=(name for name, _ in replacing)),
+            *request.headers.passed_on(also_without=[name for name, _ in replacing]),
             *replacing,
             (b"Accept-Encoding", accepted),
             (b"Via", request.head.http_version + b" juneau"),  # RFC 9110 section 7.6.3
@@ -131,7 +132,7 @@ class Exchange:
                 # it has not read yet, so the event loop must get to read between the writes.
                 await asyncio.sleep(0)
                 sent = 0
-        self._server.send(h11.EndOfMessage())  # without trailers, which a server may treat as headers
+        self._server.send(_END_OF_MESSAGE)  # without trailers, which a server may treat as headers
         await self._server.flush()
 
     async def _upload_beside_answer(self) -> None:
@@ -146,8 +147,8 @@ class Exchange:
     # From the server to the client
 
     async def _answer(self) -> None:
-        while not isinstance(head := await self._server.receive(flushing=self._client), h11.Response):
-            if isinstance(head, h11.InformationalResponse) and head.status_code == 101:
+        while type(head := await self._server.receive(flushing=self._client)) is not h11.Response:
+            if type(head) is h11.InformationalResponse and head.status_code == 101:
                 await self._relay_websocket(head)
                 return
 
@@ -159,7 +160,7 @@ class Exchange:
         if self._client_failure:
             raise self._client_failure  # our own abort looks like the end of a body without a length
         self._send_body(masker.finish())
-        self._client.send(h11.EndOfMessage())
+        self._client.send(_END_OF_MESSAGE)
         await self._client.flush()
 
     def _send_body(self, data: bytes) -> None:

@@ -26,11 +26,13 @@ _DROPPED: Final = re.compile(
 
 
 METHOD_OVERRIDES: Final = (b"x-http-method-override", b"x-http-method", b"x-method-override")
+_NORMALIZE: Final = bytes(range(256)).lower().replace(b"_", b"-")
+"""A table for `bytes.translate`."""
 
 
 def normalized(name: bytes) -> bytes:
     """Return a header's name as CGI and WSGI servers compare it, to which X_Method is X-Method."""
-    return name.lower().replace(b"_", b"-")
+    return name.translate(_NORMALIZE)
 
 
 def is_reserved(name: bytes) -> bool:
@@ -64,12 +66,11 @@ class MessageHeaders:
 
     def passed_on(self, *, also_without: Iterable[bytes] = ()) -> Headers:
         """Return the headers that the other side gets."""
-        listed = set(map(normalized, self.get_list(b"connection")))
-        listed.update(map(normalized, also_without))
+        listed = {name.translate(_NORMALIZE) for name in (*self.get_list(b"connection"), *also_without)}
 
         passed = []
-        for name, value in self._headers:
-            compared = normalized(name)
+        for header in self._headers:
+            compared = header[0].translate(_NORMALIZE)
             if compared not in listed and not _DROPPED.fullmatch(compared):
-                passed.append((name, value))
+                passed.append(header)
         return passed

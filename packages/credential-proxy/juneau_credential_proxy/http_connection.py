@@ -66,8 +66,9 @@ class HttpConnection:
     def send(self, event: h11.Event) -> None:
         """Queue an event until `flush`, so that a small message takes one TLS record."""
         self._unsent += self.parser.send_with_data_passthrough(event) or ()
-        if isinstance(event, (h11.Response, h11.InformationalResponse)) and event.status_code != 100:
-            self.sent_status = event.status_code
+        status = getattr(event, "status_code", 100)  # `isinstance` is slow, as events have an abstract base
+        if status != 100:
+            self.sent_status = status
 
     def send_bytes(self, data: bytes) -> None:
         self._unsent.append(data)
