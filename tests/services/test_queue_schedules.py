@@ -140,6 +140,7 @@ def test_the_threads_of_wsgi(calls):
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted  # the compiled forwarder would not call the fake `Exchange`
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(iterations, iterations, st.integers(1, 2), st.sampled_from("ab")), max_size=25))
 def test_the_queues_of_the_dns_forwarder(queries):
