@@ -278,6 +278,27 @@ def test_an_idle_connection_polls_as_on_linux(ending):
     assert simulated(main()) == asyncio.run(main()) == ([ending != "nothing", True, False], True, -1)
 
 
+def test_a_descriptor_stays_valid_while_those_of_closed_connections_are_released():
+    async def main():
+        async with await asyncio.start_server(lambda *_: asyncio.sleep(5), "127.0.0.1", 7):
+            _, kept = await asyncio.open_connection("127.0.0.1", 7)
+            numbers = [kept.get_extra_info("socket").fileno()]
+            for _ in range(10):
+                _, writer = await asyncio.open_connection("127.0.0.1", 7)
+                numbers.append(writer.get_extra_info("socket").fileno())
+                writer.close()
+                await writer.wait_closed()
+
+            poll = select.poll()
+            for number in numbers:
+                poll.register(number)
+            with closing(kept):
+                assert kept.get_extra_info("socket").fileno() == numbers[0]
+                assert [events for _, events in poll.poll(0)] == [select.POLLOUT] + [select.POLLNVAL] * 10
+
+    simulated(main())
+
+
 def test_only_a_transport_waits_for_its_descriptor():
     async def main():
         async with await asyncio.start_server(lambda *_: asyncio.sleep(5), "127.0.0.1", 7):

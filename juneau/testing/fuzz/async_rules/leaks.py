@@ -44,7 +44,9 @@ class LeakCheck:
         """Record from now on where tasks and connections are created. `clients` may grow later."""
         self._bed = bed
         self._clients = clients
-        self._origins = weakref.WeakKeyDictionary[Any, _Stack]()
+        self._origins_of_tasks = weakref.WeakKeyDictionary[asyncio.Task[Any], _Stack]()
+        self._origins_of_connections: dict[TcpConnection, _Stack] = {}
+        """Its keys are not weak references, because a compiled connection supports none."""
         self._origins_by_end: dict[tuple[str, Endpoint], _Stack] = {}
         """Where each connection was opened, by its client's VPC and endpoint. It outlasts the connection."""
         # What `setup_network` has started on a client's host is not the model's.
@@ -67,11 +69,14 @@ class LeakCheck:
         # Libraries often connect in a task of their own. Its origin leads to the user's rule.
         task = asyncio.current_task() if asyncio._get_running_loop() else None
         if task is not None:
-            stack += self._origins.get(task, ())
+            stack += self._origins_of_tasks.get(task, ())
 
-        origin = self._origins[created] = tuple(stack[:_MOST_FRAMES])
+        origin = tuple(stack[:_MOST_FRAMES])
         if isinstance(created, TcpConnection):
+            self._origins_of_connections[created] = origin
             self._origins_by_end[boot.host.vpc, created.local] = origin
+        else:
+            self._origins_of_tasks[created] = origin
 
     async def run(self) -> None:
         """Wait until all is released. Raise AssertionError for what is left."""
@@ -103,9 +108,11 @@ class LeakCheck:
                     continue
                 if isinstance(held, TcpConnection):
                     what = f"{host.name}: a connection to {held.remote}, in state {held.state.name}"
+                    origin = self._origins_of_connections.get(held)
                 else:
                     what = describe(held, host.name)
-                leaks.append(what + _where("It was created", self._origins.get(held)))
+                    origin = self._origins_of_tasks.get(held)
+                leaks.append(what + _where("It was created", origin))
         return leaks
 
     def _leaks_of_server(self) -> list[str]:

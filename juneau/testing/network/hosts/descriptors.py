@@ -8,7 +8,6 @@ import os
 import select
 from select import POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT
 from typing import Final
-from weakref import ref
 
 from juneau.netstack.aio.errors import os_error
 from juneau.netstack.tcp import TcpConnection
@@ -49,10 +48,11 @@ class TransportFile(File):
     def __init__(self, conn: TcpConnection) -> None:
         super().__init__()
         self.blocking = False
-        self._conn = ref(conn)
+        self.conn: TcpConnection | None = conn
+        """None once the transport is closed and the host has released the connection's memory."""
 
     def events(self) -> int:
-        conn = self._conn()
+        conn = self.conn
         if conn is None or conn.detached:
             return POLLNVAL
         if conn.close_reason is not None:

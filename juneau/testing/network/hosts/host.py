@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, Final, TypeVar, cast
-from weakref import WeakKeyDictionary
 
 from juneau.netstack.aio import AsyncStack, socket_options
 from juneau.netstack.aio.errors import os_error
@@ -83,14 +82,25 @@ class _HostStack(AsyncStack):
     def __init__(self, descriptors: DescriptorTable, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._descriptors = descriptors
-        self._numbers = WeakKeyDictionary[TcpConnection, int]()
+        # These are not weak references, because a compiled connection supports none.
+        self._files: dict[TcpConnection, tuple[int, TransportFile]] = {}
+        self._files_after_release = 0
 
     def _fileno(self, conn: TcpConnection) -> int:
         if conn.detached:
             return -1
-        if conn not in self._numbers:
-            self._numbers[conn] = self._descriptors.add(TransportFile(conn))
-        return self._numbers[conn]
+        if conn not in self._files:
+            if len(self._files) >= 2 * self._files_after_release:  # so the total time stays linear
+                self._release_closed_connections()
+            file = TransportFile(conn)
+            self._files[conn] = self._descriptors.add(file), file
+        return self._files[conn][0]
+
+    def _release_closed_connections(self) -> None:
+        for conn in [conn for conn in self._files if conn.detached]:
+            _, file = self._files.pop(conn)
+            file.conn = None
+        self._files_after_release = len(self._files)
 
     def source(self, remote: AnyIp) -> int:
         """Return the source address for `remote`. For IPv4, it is the host's first address, also towards
