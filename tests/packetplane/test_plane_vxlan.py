@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from juneau.model import cluster as model
+from juneau.model.addressing import pod_mac
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
 from juneau.node.linux import node_port_rules
@@ -95,6 +96,23 @@ def test_an_endpoint_forwards_to_a_backend_on_another_node(
         assert hello(pods.client, str(ENDPOINT))[:2] == [name, seen]
         assert ask(pods.client, str(ENDPOINT))[:2] == [name, seen]
         assert ask(pods.client, str(ENDPOINT), 3_000)[-1] == str(3_000 + len(f"{name} {seen} "))
+
+
+def test_a_reply_arrives_if_the_backend_takes_the_snat_address_for_a_deleted_pod(pods: Pods) -> None:
+    for node in pods.cluster.nodes:
+        node.world.put(*objects.service(PROVIDER, CLUSTER_IP, (PORT, TARGET), [pods.provider.ip]))
+        node.world.put(objects.endpoint(ONE, ENDPOINT, CLUSTER_IP))
+        node.world.put(objects.route_table(ONE, objects.route(POOL, "vpcEndpoint")))
+
+    source = NAT_SOURCES[0]
+    earlier_mac = str(pod_mac(IPv4Address(source)))
+    pods.provider.exec("ip", "neighbour", "replace", source, "lladdr", earlier_mac, "dev", "eth0")
+    try:
+        with echo(pods.provider, "provider"):
+            assert hello(pods.client, str(ENDPOINT))[:2] == ["provider", source]
+            assert ask(pods.client, str(ENDPOINT))[:2] == ["provider", source]
+    finally:
+        pods.provider.exec("ip", "neighbour", "delete", source, "dev", "eth0")
 
 
 def test_a_client_is_snated_if_the_endpoint_slice_names_the_wrong_node(pods: Pods) -> None:
