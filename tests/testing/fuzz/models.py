@@ -8,7 +8,11 @@ from hypothesis.stateful import run_state_machine_as_test
 
 
 def smallest_failure(machine, **changes):
-    """Return the error and the steps of the smallest failing example, or None and [] if all pass."""
+    """Return the error and the steps of the smallest failing example, or None and [] if all pass.
+
+    A test that expects particular steps passes `derandomize=True`. Otherwise `make fuzz` uses a random seed,
+    with which Hypothesis may end at an equivalent example, such as one with another name in all its steps.
+    """
     usual = {"phases": [Phase.generate, Phase.shrink], "max_examples": 100, "report_multiple_bugs": False}
     try:
         run_state_machine_as_test(

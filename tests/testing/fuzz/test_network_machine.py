@@ -395,7 +395,8 @@ def test_hypothesis_finds_and_shrinks_a_bug_that_needs_a_fault():
                 sock.sendall(b"a line\n")
                 assert file.readline() == b"A LINE\n"
 
-    assert smallest_failure(Machine, stateful_step_count=5)[1] == ["split_segments(size=1)", "ask()"]
+    _, steps = smallest_failure(Machine, stateful_step_count=5, derandomize=True)
+    assert steps == ["split_segments(size=1)", "ask()"]
 
 
 # Failures

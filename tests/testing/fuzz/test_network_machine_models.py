@@ -61,7 +61,8 @@ def test_the_model_with_websockets_passes(load, examples):
 
 
 def test_the_model_of_a_client_finds_its_late_reply(load):
-    error, steps = smallest_failure(load("client model", "shout", block(GUIDE, "client", "python")))
+    machine = load("client model", "shout", block(GUIDE, "client", "python"))
+    error, steps = smallest_failure(machine, derandomize=True)
     assert isinstance(error, AssertionError)
     assert [f"state.{step}" for step in steps] == block(GUIDE, "client finding", "text").splitlines()
 
@@ -78,7 +79,8 @@ def test_the_model_of_a_udp_server_passes(load, examples):
     assert smallest_failure(machine, max_examples=examples) == (None, [])
 
     lossy = type("Lossy", (machine,), {"faults": ["loss"]})  # its client repeats no request
-    assert smallest_failure(lossy)[1] == ["lose_packets(direction='request')", "ask(a=0, b=0)"]
+    _, steps = smallest_failure(lossy, derandomize=True)
+    assert steps == ["lose_packets(direction='request')", "ask(a=0, b=0)"]
 
 
 @pytest.mark.soak
@@ -109,7 +111,7 @@ def test_the_model_of_two_vpcs_finds_a_leak_between_them(load, tally):
     leaking = replaced(tally, "collections.Counter[str]()", "COUNTS") + "\nCOUNTS = collections.Counter()\n"
     machine = load("vpcs model", "tally", leaking)
     machine.setup_network = lambda self, network: machine.server.start.__globals__["COUNTS"].clear()
-    error, steps = smallest_failure(machine, stateful_step_count=10)
+    error, steps = smallest_failure(machine, stateful_step_count=10, derandomize=True)
     assert isinstance(error, AssertionError)
     assert sorted(steps) == ["count(name='a', vpc='blue')", "count(name='a', vpc='green')"]
 
@@ -215,7 +217,7 @@ def test_a_model_with_redis_py_finds_a_proxy_that_keeps_its_first_user(cache, re
             super().setup_network(network)
 
     monkeypatch.setitem(module, "log_in", log_in_as_first)
-    _, steps = smallest_failure(Machine, stateful_step_count=10)
+    _, steps = smallest_failure(Machine, stateful_step_count=10, derandomize=True)
     assert len(steps) == 2
     assert ["vpc='blue'" in step for step in steps] in ([True, False], [False, True])
 

@@ -59,7 +59,7 @@ def test_a_shrunk_example_can_be_pasted_into_a_test():
             writer.close()
             await asyncio.sleep(1)  # the end of this connection must not add iterations to the next rule
 
-    _, steps = smallest_failure(Machine, max_examples=1_000, stateful_step_count=4)
+    _, steps = smallest_failure(Machine, max_examples=1_000, stateful_step_count=4, derandomize=True)
     assert sorted(step.partition("(")[0] for step in steps) == ["cancel_rule", "delay_packets", "visit"]
     with example_of(Machine) as state, pytest.raises(AssertionError):
         exec("\n".join(f"state.{step}" for step in steps), {"state": state})
@@ -146,7 +146,7 @@ def test_hypothesis_finds_the_await_at_which_a_timeout_loses_a_reply():
         def teardown(self):
             self.writer.close()
 
-    error, steps = smallest_failure(Machine, stateful_step_count=10)
+    error, steps = smallest_failure(Machine, stateful_step_count=10, derandomize=True)
     assert isinstance(error, AssertionError)
     assert steps == ["connect()", "stall_loop(iteration=1, seconds=7)", "ask()", "ask()"]
 
