@@ -4,6 +4,7 @@ It uses only sockets and OpenSSL, so no fault of asyncio's transports can hide o
 """
 
 import asyncio
+import errno
 import json
 import random
 import socket
@@ -152,9 +153,18 @@ class Connection:
         if ending == "resets":
             self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         if ending == "half-closes":
-            self.sock.shutdown(socket.SHUT_WR)
+            self._half_close()
         elif ending != "stays":
             self.sock.close()
+
+    def _half_close(self):
+        try:
+            self.sock.shutdown(socket.SHUT_WR)
+        except OSError as error:
+            # An HTTP client closes as soon as it has the whole body. Its kernel then answers our
+            # close_notify with a reset, which can arrive before this call.
+            if error.errno != errno.ENOTCONN:
+                raise
 
 
 def fail_with(error):
