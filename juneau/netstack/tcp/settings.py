@@ -161,7 +161,9 @@ class TcpSettings(TcpSettingsOrder):
     orphan_retries: int = 8
     """The most retransmissions or window probes without progress once the application has closed.
 
-    It then replaces `data_retries`, as Linux's tcp_orphan_retries does.
+    It then replaces `data_retries`, as Linux's tcp_orphan_retries does. A peer that answers the window probes
+    has time at least until their interval has grown to `rto_max`. So with the defaults, it may pause reading
+    for about 160 s. With Linux's `rto_max` of 120 s, it may pause for about 320 s.
     """
     time_wait: Micros = 60 * SECOND
     """The duration of TIME-WAIT, which is 2 MSL. Linux has an MSL of 30 s, and RFC 9293 of 2 minutes."""

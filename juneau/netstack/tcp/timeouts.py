@@ -56,9 +56,12 @@ def _on_retransmission(conn: TcpConnection, now: Micros) -> None:
         conn._layer._ready(conn)
         return
     if conn.detached:
-        # A peer that advertises a zero window is alive, but must not keep an orphaned connection for ever.
         limit = settings.orphan_retries
-        unanswered = max(snd.retries, snd.probes, snd.rtt.backoff)
+        unanswered = max(snd.retries, snd.rtt.backoff)
+        # A peer that answers probes of its zero window is alive, but must not keep an orphaned connection for
+        # ever. As on Linux, those probes count only once the time between them has reached its maximum.
+        if snd.rtt.rto << min(snd.probes, 32) >= settings.rto_max:
+            unanswered = max(unanswered, snd.probes)
     else:
         limit = settings.data_retries
         unanswered = snd.retries

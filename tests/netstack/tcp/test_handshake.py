@@ -1016,6 +1016,23 @@ def test_a_closed_connection_with_a_zero_window_times_out():
     assert host.tcp.next_timeout() is None
 
 
+@pytest.mark.parametrize(
+    ("rto_max_s", "peer_answers", "seconds"), [(60, True, 162), (120, True, 324), (120, False, 102)]
+)
+def test_a_closed_connection_waits_longer_for_a_peer_that_answers_probes(rto_max_s, peer_answers, seconds):
+    host, peer, conn = established(adjusted(NO_TIMESTAMPS, rto_max=rto_max_s * SECOND))
+    peer.inject("A", seq=1, ack=1, wnd=0)
+    conn.send(b"x", host.now)
+    conn.close(host.now)
+
+    for _ in range(seconds):
+        if host.advance(SECOND) and peer_answers:
+            peer.inject("A", seq=1, ack=1, wnd=0)
+    assert conn.state is not State.CLOSED
+    host.advance(SECOND)
+    assert conn.state is State.CLOSED
+
+
 # --- fairness ---
 
 

@@ -203,6 +203,9 @@ KNOWN_LOSSES = {
         for is_upload in (False, True)
         for size in (2_000_000, 5_000_000)
     ],
+    "three pauses in a row after the server has closed": [
+        Transfer("relay", server_tls=True, size=2_200_000, long_pauses=(0.5, 0.5, 0.5))
+    ],
     "a reused buffer": [Transfer("own reader", is_upload=True, size=100_000)],
 }
 
