@@ -219,6 +219,26 @@ def test_a_resume_within_eof_received_does_not_repeat_it():
         machine.teardown()
 
 
+@pytest.mark.parametrize("ours", OURS)
+def test_eof_after_a_resume_waits_for_the_tasks_that_are_ready(ours):
+    machine = Connections(ours)
+    try:
+        reactions = {"made": (0, ["write", "write_eof"])}, {"data": (0, ["pause"]), "made": (2, ["resume"])}
+        machine.connect((Plain, False), (Plain, False), reactions)
+    finally:
+        machine.teardown()
+
+
+@pytest.mark.parametrize("reaction", [(1, ["abort", "write"]), (3, ["resume"])])
+def test_programs_that_go_on_after_both_sides_have_closed_tls(machines, reaction):
+    machine = machines["tls"]("stack-asyncio")
+    try:
+        machine.connect((Streams, False), (Plain, False), ({}, {}))
+        machine.write_and_end(SERVER, "close", ({"eof": reaction}, {}))
+    finally:
+        machine.teardown()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("ours", OURS)
 @settings(max_examples=max(settings().max_examples // 20, 3), suppress_health_check=list(HealthCheck))

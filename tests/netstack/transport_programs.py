@@ -26,6 +26,10 @@ class Program:
         """By callback: after how many steps of its task to perform which actions, once."""
         self.wakes_tasks = True
         self.is_lost = self.has_sent_in_turn = False
+        self._has_closed_tls_twice = False
+        """Whether `close` was called on a TLS transport that was closing, for example because the peer had
+        closed. Each further call to asyncio's transport then raises, so no program makes one.
+        """
         self.sent = self.received = 0
         self.tasks = []
         self._seen = Counter()
@@ -63,8 +67,7 @@ class Program:
     def _is_usable(self):
         if self.transport is None or self.is_lost:  # uvloop then raises, asyncio does not
             return False
-        # So does asyncio's TLS transport after it was closed by the peer and by `close`.
-        return getattr(self.transport, "_ssl_protocol", True) is not None
+        return not self._has_closed_tls_twice
 
     def connection_made(self, transport):
         self.transport = transport
@@ -211,6 +214,7 @@ class Tcp(Program):
             return
         if not self.tls or self._may_send():  # close_notify is a write
             self.has_closed = True
+            self._has_closed_tls_twice = bool(self.tls) and self.transport.is_closing()
             self.transport.close()
 
     def close_with_linger_0(self):

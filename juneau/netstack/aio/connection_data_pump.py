@@ -185,7 +185,16 @@ class ConnectionDataPump:
             return
         self.paused = False
         self._eof_received = False  # asyncio and uvloop report it again; `start_tls` then fails at once
-        self._schedule_read()
+
+        conn = self.conn
+        if conn.rcv.has_fin and not conn.rcv.chunks.size and not self._read_scheduled:
+            # An event loop reports a kernel socket's EOF at the end of the next iteration, which is after the
+            # callbacks that the rest of this iteration schedules.
+            self._read_scheduled = True
+            loop = self._scheduler.loop
+            loop.call_soon(loop.call_soon, self._read_scheduled_now)
+        else:
+            self._schedule_read()
 
     def begin_read_yield(self) -> None:
         """Deliver nothing until `end_read_yield`, because a task has yielded although its reader has data.
