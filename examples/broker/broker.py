@@ -16,6 +16,7 @@ from juneau.services import ServiceSettings, VpcService
 
 log = logging.getLogger("broker")
 
+SILENCE_S = 300  # how long a call waits for data from the Pod or the API
 METHODS = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE")  # not TRACE, which would return the key
 DROPPED_HEADERS = re.compile(
     "connection|keep-alive|proxy-.*|te|trailer|transfer-encoding|upgrade|expect|alt-svc"  # for one hop only
@@ -36,7 +37,7 @@ class Broker(VpcService, connects_to_pods=False):
     async def serve(self, vpc):
         """Run the broker's HTTP server for one VPC, until this task is cancelled."""
         # Callers share this session, so it keeps no cookies. Bodies pass through as they are.
-        timeout = ClientTimeout(connect=30, sock_read=300)
+        timeout = ClientTimeout(connect=30, sock_read=SILENCE_S)
         async with ClientSession(
             timeout=timeout,
             cookie_jar=DummyCookieJar(),
@@ -71,7 +72,7 @@ class Broker(VpcService, connects_to_pods=False):
         origin = URL(self.read_secret("upstream").decode().strip()).origin()
         url = URL(f"{origin}/{request.rel_url.raw_path_qs.lstrip('/')}", encoded=True)
         headers = [*passed_on(request.headers), ("Authorization", f"Bearer {key}")]
-        body = request.content.iter_any() if request.body_exists else None  # streamed, so of any size
+        body = pieces_of(request.content) if request.body_exists else None  # streamed, so of any size
         log.info("%s calls %s %.200r", caller(pod), request.method, request.path)
         try:
             reply = await session.request(
@@ -92,6 +93,12 @@ class Broker(VpcService, connects_to_pods=False):
             async for chunk in reply.content.iter_any():
                 await response.write(chunk)
             return response
+
+
+async def pieces_of(body):
+    """Yield a request's body as it arrives. A Pod that stops sending must not keep its call open for ever."""
+    while piece := await asyncio.wait_for(body.readany(), SILENCE_S):
+        yield piece
 
 
 def passed_on(headers):

@@ -95,6 +95,14 @@ def test_the_smtp_example_refuses_an_address_that_breaks_the_parser(address):
 
 
 @pytest.mark.slow
+def test_the_broker_example_ends_a_call_whose_body_never_ends():
+    """After 32 invalid messages, aiohttp stops reading, and so does not notice that the client has left."""
+    server, session, options = TARGETS["broker"]
+    invalid_chunk = [Send(session[0].replace(b"0\r\n\r\n", b"b\r\n\r\n")), Receive(153)]
+    replay(server, tcp=80, session=session, steps=invalid_chunk * 40, **options)
+
+
+@pytest.mark.slow
 def test_the_asgi_example_takes_an_aborted_upload_and_a_binary_message():
     app, binary = TARGETS["asgi"][0], Send(b"\x82\x82\0\0\0\0hi")
     replay(app, session=HTTP[:1], steps=[Send(HTTP[0][:-2])])
