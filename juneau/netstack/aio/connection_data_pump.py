@@ -186,8 +186,8 @@ class ConnectionDataPump:
         self.paused = False
         self._eof_received = False  # asyncio and uvloop report it again; `start_tls` then fails at once
 
-        conn = self.conn
-        if conn.rcv.has_fin and not conn.rcv.chunks.size and not self._read_scheduled:
+        rcv = self.conn.rcv
+        if rcv.fin_seq is not None and not rcv.chunks.size and not self._read_scheduled:
             # An event loop reports a kernel socket's EOF at the end of the next iteration, which is after the
             # callbacks that the rest of this iteration schedules.
             self._read_scheduled = True

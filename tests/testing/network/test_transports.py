@@ -279,8 +279,12 @@ def test_an_idle_connection_polls_as_on_linux(ending):
 
 
 def test_a_descriptor_stays_valid_while_those_of_closed_connections_are_released():
+    async def wait_for_eof(reader, writer):
+        with closing(writer):
+            await reader.read()
+
     async def main():
-        async with await asyncio.start_server(lambda *_: asyncio.sleep(5), "127.0.0.1", 7):
+        async with await asyncio.start_server(wait_for_eof, "127.0.0.1", 7):
             _, kept = await asyncio.open_connection("127.0.0.1", 7)
             numbers = [kept.get_extra_info("socket").fileno()]
             for _ in range(10):
