@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -83,8 +84,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabCli]:
 def test_neighbours_of_a_service_that(lab: LabCli, what: str) -> None:
     status = lab.json("lab", "status")
     target = next(row for row in status["pods"] if row["name"] == "blue1")
-    index = Path("/sys/class/net", target["interface"], "ifindex").read_text().strip()
-    code = _ATTACKS[what].replace("{pod}", target["ip"]).replace("{ifindex}", index)
+    index = socket.if_nametoindex(target["interface"])
+    code = _ATTACKS[what].replace("{pod}", target["ip"]).replace("{ifindex}", str(index))
     before = resident(status["nodePid"])
     with others_answer(lab):
         begin(lab, code)
