@@ -92,6 +92,12 @@ if __name__ == "__main__":
     _, folder, step, fault, *arguments = sys.argv
     if step:
         inject(Path(folder), step, fault)
-    encryption._LINGER_S = 1.0  # it only makes each test longer
+
+    if step in ("", "remove tunnel"):
+        encryption._LINGER_S = 1.0  # it only makes each test longer
+    else:
+        # The fault must come before the tunnel is removed, also on a busy machine. Otherwise the old daemon
+        # needs a new WireGuard interface, which the test must supply if the kernel has no WireGuard.
+        encryption._LINGER_S = 3600.0
     sys.argv = ["juneau", *arguments, f"--ready-file={folder}/ready"]
     main()
