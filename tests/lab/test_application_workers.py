@@ -35,7 +35,8 @@ def test_a_new_secret_replaces_the_worker_and_fails_no_request(lab):
     with lab.start("lab", "exec", "blue", "--", *load, stdin=subprocess.PIPE) as client:
         assert client.stdout.readline() == "started\n", client.stderr.read()
         lab.write("bad", "secret/key")
-        wait_until(lambda: "the key is invalid (the previous version still serves)" in lab.log())
+        # Five starts fail, and the line names only three of them.
+        wait_until(lambda: "the key is invalid; and 2 more (the previous version still serves)" in lab.log())
         assert worker(lab, "shop.py")["pid"] == first_pid
 
         lab.write("new", "secret/key")
