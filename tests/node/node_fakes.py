@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gc
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from ipaddress import IPv4Network
 from math import inf
 from types import FrameType
 from typing import Any, Final
+
+import pytest
 
 from bench.scale.fake_kernel import DictMap
 from juneau.base import time_slices
@@ -84,20 +87,33 @@ def stop_background_jobs(node: Node) -> None:
         job.stop()
 
 
-async def calls_of_changes(node: Node, items: Sequence[Item]) -> list[int]:
-    """Put all `items`, then remove them. Return the function calls of each change.
-
-    The smallest number of several rounds counts: others include the packet plane's own upkeep.
+@contextmanager
+def stopped_stack_clock() -> Iterator[None]:
+    """Use it around `counting`, and around an uncounted first round: after a pause, the dispatcher, the stack
+    and the sender make more calls, and the length of a pause depends on how busy the machine is.
     """
-    rounds = []
-    for _ in range(5):
+    now_ns = time.monotonic_ns()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "monotonic_ns", lambda: now_ns)
+        yield
+
+
+async def calls_of_changes(node: Node, items: Sequence[Item]) -> list[int]:
+    """Put all `items`, then remove them. Return the function calls of each change."""
+
+    async def one_round() -> list[int]:
         found = []
         for change, item in [(change, item) for change in (node.put, node.remove) for item in items]:
             with counting() as calls:
                 await change(item)
             found.append(calls())
-        rounds.append(found)
-    return list(map(min, *rounds))
+        return found
+
+    if isinstance(node.plane, PacketPlane):  # a fake of the packet plane has no jobs
+        stop_background_jobs(node)
+    with stopped_stack_clock():
+        await one_round()  # fills caches, and removes those items that the node had before
+        return await one_round()
 
 
 class Three(VirtualService):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from ipaddress import IPv4Address
@@ -41,6 +40,7 @@ from tests.node.node_fakes import (
     node_of,
     spec_of,
     stop_background_jobs,
+    stopped_stack_clock,
     view_of,
     vip,
     writes,
@@ -245,9 +245,10 @@ async def test_a_change_costs_the_same_in_ten_subnets_and_in_a_thousand(maps: di
                     found.append(count_calls())
                 return found
 
-            await add_and_remove()  # fills caches
-            dumps = sum(opened.dumps for opened in maps.values())
-            found = await add_and_remove()
+            with stopped_stack_clock():
+                await add_and_remove()  # fills caches
+                dumps = sum(opened.dumps for opened in maps.values())
+                found = await add_and_remove()
             await node.put(new)
             await node.attach(nic)
             await node.detach(nic.ifindex)
@@ -383,13 +384,7 @@ async def echoes(node: Node, pod: socket.socket, frames: Sequence[bytes]) -> int
     return count()
 
 
-async def test_a_packet_costs_the_same_in_one_subnet_and_in_a_thousand(
-    maps: dict[str, DictMap], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The clock stands still, because the dispatcher, the stack and the sender do more after a pause.
-    now_ns = time.monotonic_ns()
-    monkeypatch.setattr(time, "monotonic_ns", lambda: now_ns)
-
+async def test_a_packet_costs_the_same_in_one_subnet_and_in_a_thousand(maps: dict[str, DictMap]) -> None:
     async def calls(count: int) -> list[int]:
         async with node_of(new_plane(maps), Echo(), count) as node:
             view = view_of(count)
@@ -406,6 +401,7 @@ async def test_a_packet_costs_the_same_in_one_subnet_and_in_a_thousand(
             with far_end:
                 return [await echoes(node, far_end, batch) for batch in batches][1:]  # the first fills caches
 
-    one, sixteen = in_one_subnet = await calls(1)
-    assert await calls(1000) == in_one_subnet
+    with stopped_stack_clock():
+        one, sixteen = in_one_subnet = await calls(1)
+        assert await calls(1000) == in_one_subnet
     assert sixteen < 16 * one, "frames of one batch share the work at its end"
