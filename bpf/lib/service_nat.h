@@ -24,6 +24,7 @@
 #include "packet.h"
 #include "policy.h"
 #include "routes.h"
+#include "source_subnet.h"
 #include "virtual_service.h"
 
 /* Find the counters of a NATGateway, or without one, of the flow's endpoint. */
@@ -201,6 +202,21 @@ static __always_inline int check_backend_ingress(const struct __sk_buff *skb, st
 	return check_isolated(isolation, flow->backend_ifindex, &translated, INGRESS);
 }
 
+/* For a translated packet to a backend on another node. After SNAT, its source says nothing about the client's Subnet. */
+static __always_inline void tag_subnet_of_client(struct __sk_buff *skb, const struct endpoint_flow_key *key,
+						 const struct endpoint_flow *flow)
+{
+	struct nic_value *nic;
+	struct iphdr *ip;
+
+	if (flow->backend_vpc_id != flow->vpc_id || flow->nat_ip != key->client_ip)
+		return;
+	nic = nic_of(key->ifindex);
+	ip = ip_of(skb);
+	if (nic && ip && ip->saddr == nic->ip)
+		tag_source_subnet(ip, nic, flow->backend_subnet_id);
+}
+
 /* Send a client's packet through its flow. */
 GLOBAL int to_backend(struct __sk_buff *skb, const struct packet *packet, const struct endpoint_flow_key *key,
 		      struct endpoint_flow *flow, __u64 now)
@@ -233,6 +249,8 @@ GLOBAL int to_backend(struct __sk_buff *skb, const struct packet *packet, const 
 		return to_host(skb, config, PASS_TO_BACKEND);
 	if (is_tunnelled(flow))
 		return to_holder(skb, flow->backend_node);
+	if (flow->backend_node)
+		tag_subnet_of_client(skb, key, flow);
 	return to_neighbour(skb, flow->backend_subnet_id, flow->backend_ifindex, flow->backend_node, PASS_TO_BACKEND);
 }
 

@@ -79,7 +79,7 @@ bpf.vpc_bandwidth      drop: traffic across the node's link above the spec.bandw
 bpf.pod_bandwidth      drop: traffic across the node's link above a bandwidth annotation of its Pod
 bpf.no_backend_link    drop: the backend of an endpoint is not connected (yet)
 bpf.too_big_of_client  drop: a client's ICMP fragmentation needed, which would lower the MTU for others too
-bpf.no_way_back        drop: the other VPC has no return route to the sender
+bpf.no_way_back        drop: the receiver has no return route to the sender's Subnet
 bpf.policy_ingress     drop: the receiver's NetworkPolicies, or a ClusterNetworkPolicy, deny the packet
 bpf.policy_egress      drop: the sender's NetworkPolicies, or a ClusterNetworkPolicy, deny the packet
 bpf.gateway_forbidden  drop: NATGateway egress to nodes, the API server, ordinary Pods, Services or metadata
