@@ -95,7 +95,7 @@ class Job:
         expected = sorted((host, path) for host, _, path, _ in self.server.calls)
         wait_until(lambda: sum("key_file" in line for line in self.lines()) >= len(expected))
         calls = [line for line in self.lines() if line["method"]]
-        assert [line for line in calls if "error" in line] == []
+        assert [(line["path"], line["status"], line["error"]) for line in calls if "error" in line] == []
         assert sorted((line["host"], line["path"]) for line in calls) == expected
         assert {(line["pod"], bool(line["node"])) for line in self.lines()} == {(POD.partition("/")[2], True)}
 

@@ -94,6 +94,9 @@ def _image_files():
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
+    # A short answer goes out in one piece. skopeo closes its connection as soon as it has the header of a
+    # 401, and if the body came later, the proxy would rightly log that call as cut off.
+    wbufsize = -1
 
     def do_GET(self):
         self.route, _, self.query = self.path.partition("?")
