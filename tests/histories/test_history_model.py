@@ -60,6 +60,24 @@ def test_a_peering_needs_routes_on_both_sides(example):
     assert reached(example, "10.81.0.10") == [peer]
 
 
+def test_a_transit_gateway_delivers_by_the_main_table_of_the_receiver(example):
+    example.add_vpc("blue", "10.81.0.0/24")
+    first, second = (example.add_pod("blue", f"10.81.0.{host}") for host in (10, 11))
+    example.put("TransitGateway", "hub", {})
+    for vpc in ("red", "blue"):
+        spec = {"transitGateway": "hub", "vpc": vpc, "association": "hub", "propagations": ["hub"]}
+        example.put("TransitGatewayAttachment", vpc, spec)
+        example.set_route(vpc, "10.80.0.0/13", "transitGateway", "hub")
+    assert reached(example, "10.81.0.10") == [first]
+
+    blackhole = {"dst": "10.81.0.10/32", "via": {"type": "blackhole"}}
+    routes = [*example.now.spec("RouteTable", "blue")["routes"], blackhole]
+    example.put("RouteTable", "blue", {"vpc": "blue", "routes": routes})
+    assert reached(example, "10.81.0.10") == []
+    assert reached(example, "10.80.0.11", sender=first) == []
+    assert reached(example, "10.81.0.11") == [second]
+
+
 def test_a_terminating_backend_serves_only_while_none_is_ready(example):
     example.change_pod(example.server, state="terminating")
     assert reached(example, CLUSTER_IP, 80) == [example.server]

@@ -28,6 +28,7 @@ from tests.harness.measurements import measure_seconds
 from tests.lab.endpoint_lab import EndpointLab, endpoint
 from tests.lab.routes_lab import (
     BASE,
+    BY_GATEWAY,
     CIDRS,
     CONSUME,
     OWNERS,
@@ -257,6 +258,7 @@ class Fault(NamedTuple):
 
 
 HOLE = "{dst: 10.81.0.10/32}"
+HOLE_IN_OWN_SUBNET = routes("shop", BY_GATEWAY, "{dst: 10.81.0.10/32, via: {type: blackhole}}")
 FAULTS = {
     "no service routing": Fault("plain", "plain-shared", "bpf.no_route", "Vpc plain has no Service routing"),
     "no consumer": Fault("vendor", "shop-shared", "bpf.no_endpoint", "Vpc vendor does not consume Services"),
@@ -324,6 +326,20 @@ FAULTS = {
         "bpf.blackhole",
         "TransitGatewayRouteTable spokes drops packets to 10.81.0.10/32",
         applied(ours("TransitGatewayRouteTable", "spokes", f"{{transitGateway: hub, routes: [{HOLE}]}}")),
+    ),
+    "blackhole in the receiver's main table": Fault(
+        "plain",
+        "shop",
+        "bpf.no_route",
+        "RouteTable shop has a route to 10.81.0.10/32, which is more specific than Subnet shop",
+        applied(HOLE_IN_OWN_SUBNET),
+    ),
+    "blackhole in the sender's main table": Fault(
+        "shop",
+        "plain",
+        "bpf.no_way_back",
+        "there is no return route: RouteTable shop has a route to 10.81.0.10/32",
+        applied(HOLE_IN_OWN_SUBNET),
     ),
     "not attached": Fault(
         "plain",

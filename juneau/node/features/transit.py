@@ -92,7 +92,8 @@ class TransitTables(Feature[int]):
 def _to_vpc(cluster: Lookup, route: TransitRoute) -> RouteEntry:
     """Return the entry that continues the lookup in the target Vpc's main table, or else a blackhole.
 
-    Each table of a VPC has the routes to its Subnets, so the main table will do.
+    The main table has the routes to all of the Vpc's Subnets. If it has a more specific route inside a
+    Subnet, BPF drops the packets to that range.
     """
     main = cluster.find(RouteTable, route.vpc) if route.vpc else None
     if main:

@@ -108,8 +108,14 @@ def _transit_subnet(config, vpc, gateway, address):
             routes += [(each.spec["cidr"], attachment) for each in config.of_vpc("Subnet", attachment.vpc)]
 
     far = _longest_match(routes, address)
-    subnets = config.of_vpc("Subnet", far.vpc) if far else []
-    return next((each for each in subnets if inside(address, each.spec["cidr"])), None)
+    return _subnet_in_main_table(config, far.vpc, address) if far else None
+
+
+def _subnet_in_main_table(config, vpc, address):
+    """A more specific route of any type hides the route to a Subnet (docs/reference/networks.md)."""
+    routes = [(each.spec["cidr"], each) for each in config.of_vpc("Subnet", vpc)]
+    routes += [(written["dst"], None) for written in config.spec("RouteTable", vpc).get("routes", ())]
+    return _longest_match(routes, address)
 
 
 def _longest_match(routes, address):

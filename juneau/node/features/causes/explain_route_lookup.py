@@ -71,8 +71,8 @@ def _look_up(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Subnet 
     """Follow the routes of `subnet` for `address`, and return one of:
 
     - the Subnet that they lead to;
-    - a Cause, if they end at a blackhole, at an object that is missing, or in a Vpc that has no Subnet with
-      the address;
+    - a Cause, if they end at a blackhole, at an object that is missing, or in a Vpc that does not route the
+      address to one of its Subnets;
     - `_Missing`, if the RouteTable or the TransitGateway's table has no matching route;
     - None, if the matching route leads to something other than a Subnet, such as a Service or a NATGateway.
     """
@@ -104,8 +104,28 @@ def _look_up_transit(
         return _Missing(f"{table} has no route to {address}", transit, route.target)
     if not found.vpc:
         return blackhole(table, found.dst, found.problem, is_declared=found.is_declared_blackhole)
-    text = f"{table} routes to Vpc {found.vpc}, which has no Subnet with {address}"
-    return view.subnet_at(found.vpc, address) or Cause(text, "correct its route")
+    far = view.subnet_at(found.vpc, address)
+    if far is None:
+        text = f"{table} routes to Vpc {found.vpc}, which has no Subnet with {address}"
+        return Cause(text, "correct its route")
+    return _more_specific_route(view, far, address) or far
+
+
+def _more_specific_route(view: ClusterView, subnet: Subnet, address: IPv4Address) -> Cause | None:
+    """Return why a TransitGateway cannot deliver to `address` in `subnet`, or None if it can.
+
+    The lookup continues in the main table of the Subnet's Vpc, and only the route to a Subnet counts there.
+    """
+    main_table = view.route_tables.get(subnet.vpc)
+    route = longest(main_table.routes, address) if main_table else None
+    if route is None or route.dst.prefixlen <= subnet.cidr.prefixlen:
+        return None
+    table = Key("RouteTable", subnet.vpc)
+    return Cause(
+        f"{table} has a route to {route.dst}, which is more specific than Subnet {subnet.name},"
+        " so packets from a TransitGateway do not reach that range",
+        "remove this route from the main table, or move it to a RouteTable that the Vpc's Subnets name",
+    )
 
 
 def blackhole(table: Key, dst: IPv4Network, problem: str, *, is_declared: bool) -> Cause:
