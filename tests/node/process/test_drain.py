@@ -76,6 +76,23 @@ def test_an_upgrade_waits_for_the_work_that_its_connections_leave(work_s, expect
     assert ("['shop'] still run" in caplog.text) == (work_s == 99)
 
 
+def test_an_upgrade_waits_for_the_connections_of_a_worker_that_is_blocked_at_first():
+    async def upgrade(now):
+        def rows(_, instead):
+            if now() < 4:
+                return list(instead)
+            return [{"remote": 1}] if now() < 9 else []
+
+        def work():
+            if now() < 4:
+                raise NoAnswer("blocked")
+            return set()
+
+        await drain(node_with(rows, work), 20)
+
+    assert virtual_seconds_of(upgrade) == 9
+
+
 @pytest.mark.parametrize(
     ("drain_s", "connections_s", "work_s", "expected_s", "logged"),
     [
