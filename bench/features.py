@@ -32,9 +32,9 @@ FEATURES: Final = {
     "egress_address": Feature("bench/networks.md", ("--rounds=7", "--seconds=1")),
     "egress_failover": Feature("bench/networks.md"),
     "domains": Feature("bench/networks.md"),
-    "policy": Feature("docs/reference/network-policy.md"),
-    "flow_log": Feature("docs/reference/monitoring.md", ("--rounds=30",)),
-    "simulation": Feature("docs/reference/test-kit.md"),
+    "policy": Feature("bench/networks.md"),
+    "flow_log": Feature("bench/networks.md", ("--rounds=30",)),
+    "simulation": Feature("bench/tables.md"),
     "idle_node": Feature("docs/reference/performance.md", ("--rounds=2",)),
 }
 
