@@ -14,6 +14,7 @@ Options and profiles are written for the top of a plain clone. `counterparts` fi
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import struct
@@ -156,6 +157,29 @@ def is_tracked(path: Path) -> bool:
                 for entry in _entries(read_untrusted(index, _LARGEST_INDEX), hash_bytes):
                     if entry == name or entry.startswith(name + b"/"):
                         return True
+    return False
+
+
+def stores_with(path: Path, content: bytes) -> Iterator[Path]:
+    """Yield the object directory of each repository around `path` that has stored a file with exactly this
+    content, whether or not it still tracks the file. Finding other versions would need a reader of packs.
+    """
+    for top in tops(path.parent):
+        store = _common(_directory_of(top)) / "objects"
+        algorithm = "sha256" if _setting(config_of(top), "objectFormat") == "sha256" else "sha1"
+        versions = {content, content.replace(b"\r\n", b"\n")}  # for core.autocrlf
+        ids = [hashlib.new(algorithm, b"blob %d\0%b" % (len(each), each)).digest() for each in versions]
+        if any(_has_object(store, each) for each in ids):
+            yield store
+
+
+def _has_object(store: Path, object_id: bytes) -> bool:
+    if os.path.lexists(store / object_id[:1].hex() / object_id[1:].hex()):
+        return True
+    for index in store.glob("pack/*.idx"):  # it lists the ids of a pack's objects as they are
+        with suppress(OSError):
+            if object_id in read_untrusted(index, _LARGEST_INDEX):
+                return True
     return False
 
 

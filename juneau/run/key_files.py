@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from juneau.run.keys import Keys
 
 _LARGEST_FILE: Final = 1 << 20
+_LARGEST_SETTINGS: Final = 1 << 16
+"""A larger file is searched only if it has a name such as `.env`, so that data does not delay each run."""
 _SEARCH_S: Final = 5
 
 
@@ -31,12 +33,19 @@ def check(keys: Keys, paths: Paths, profiles: Sequence[Path]) -> None:
     variables: dict[str, None] = {}
     found: dict[Path, str] = {}
     for path in (*git_configs, *profiles, *_candidates(paths)):
-        real = Path(os.path.realpath(path))
         with suppress(OSError):
-            if paths.shows(real) and real.is_file():
-                for variable in keys.variables_in(_searchable(read_untrusted(real, _LARGEST_FILE))):
-                    variables[variable] = None
-                    found[real] = _for_shell(real)
+            content = _content_of(path)
+            in_file = keys.variables_in(_searchable(content))
+            if not in_file:
+                continue
+            real = Path(os.path.realpath(path))
+            if any(map(paths.shows, git.stores_with(real, content))):
+                problem = f"the command could read the key of {' and '.join(in_file)} in Git's copy of"
+                remedy = "Git keeps what was once added, so use a new key"
+                raise RunError(keys.without_keys(f"{problem} {_for_shell(real)} ({remedy})"))
+            if paths.shows(real):
+                variables |= dict.fromkeys(in_file)
+                found[real] = _for_shell(real)
     if not found:
         return
 
@@ -49,32 +58,62 @@ def check(keys: Keys, paths: Paths, profiles: Sequence[Path]) -> None:
     raise RunError(keys.without_keys(f"{problem} ({', and '.join(remedies)})"))
 
 
-def _candidates(paths: Paths) -> Iterator[Path]:
-    """Yield the files that an option names, the dot files directly in a directory that an option names or in
-    the working directory, and the files `.env*` and `*.env` at any depth, the upper ones first.
+def _candidates(paths: Paths) -> Iterator[str]:
+    """Yield the files to search. The *roots* are the working directory and the paths that options name.
 
-    A system directory such as /usr is not searched just because an option names it. It is large, and the
-    command sees it without that option too.
+    First come the roots themselves, the dot files directly in a root, and the files `.env*` and `*.env` at
+    any depth, the upper ones first. Then come the small files in a root and in its subdirectories. A dot
+    directory counts as a part of its parent, because programs keep their settings there, as in
+    `.claude/settings.json` and `.config/gh/hosts.yml`.
     """
     deadline = time.monotonic() + _SEARCH_S
-    roots = [path for path in paths if paths.shows(path) and (path not in SYSTEM or path == Path.cwd())]
+
+    def is_late(path: str) -> bool:
+        if time.monotonic() <= deadline:
+            return False
+        say(f"the search for keys in files has stopped after {_SEARCH_S} s, at {path!r}")
+        return True
+
+    roots = [str(path) for path in paths if _is_root(path, paths)]
     yield from roots
     mounts = set(map(str, paths))
-    waiting = deque((str(root), True) for root in roots)
+    others = []
+    waiting = deque((root, 0) for root in roots)
     while waiting:
-        directory, is_root = waiting.popleft()
+        directory, depth = waiting.popleft()
+        is_root = directory in mounts
         with suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:
-                if not is_root and time.monotonic() > deadline:
-                    say(
-                        f"the search for keys in .env files has stopped after {_SEARCH_S} s, at {directory!r}"
-                    )
+                if not is_root and is_late(directory):
                     return
                 if entry.is_dir(follow_symlinks=False):
                     if entry.path not in mounts:
-                        waiting.append((entry.path, False))
+                        waiting.append((entry.path, depth if entry.name.startswith(".") else depth + 1))
                 elif entry.name.startswith("." if is_root else ".env") or entry.name.endswith(".env"):
-                    yield Path(entry)
+                    yield entry.path
+                elif depth <= 1:
+                    others.append(entry.path)
+
+    for path in others:
+        if is_late(path):
+            return
+        with suppress(OSError):
+            if os.path.getsize(path) <= _LARGEST_SETTINGS:
+                yield path
+
+
+def _is_root(path: Path, paths: Paths) -> bool:
+    if not paths.shows(path):
+        return bool(git.tops(path.parent))  # Git may have a copy of a hidden file
+    # A system directory such as /usr is large, and the command sees it without an option too.
+    return path not in SYSTEM or path == Path.cwd()
+
+
+def _content_of(path: str | Path) -> bytes:
+    """Return the beginning of a regular file, and nothing for any other kind of file. Raises OSError."""
+    if not os.path.isfile(path):
+        return b""
+    return read_untrusted(Path(os.path.realpath(path) if os.path.islink(path) else path), _LARGEST_FILE)
 
 
 def _for_shell(real: Path) -> str:

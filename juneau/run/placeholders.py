@@ -160,6 +160,10 @@ class KeyedHost:
 
     def _without_key(self, name: bytes, value: bytes) -> bytes:
         """Return the value of a header that gets no key, or raise Refusal if it is another credential."""
+        if any(word in self._keys.values() for word in value.split()):
+            # Only the user learns this. In the refusal, it would let the command test guesses of the key.
+            self._report(f"the command has read the real key for {self._host} somewhere (replace that key)")
+
         # Some SDKs send such a header with an empty key, beside the header that has the real one.
         is_empty = value.lower() in (b"", b"bearer", b"basic") or value.isspace()
         if is_empty or self._allows_other_keys or not _CREDENTIAL_HEADER.fullmatch(normalized(name)):

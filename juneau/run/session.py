@@ -96,10 +96,10 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         confinement.warnings += warnings
         hints += more_hints
         git_hints = [*advice.for_commits(confinement)]
-        advice.check_hidden(confinement)  # the guard would deny us the index
         if network.keys:
             key_files.check(network.keys, confinement.paths, confinement.profiles)
             confinement.warnings += _unreadable_authorities()
+        advice.check_hidden(confinement)  # the guard would deny us the index
         if network.keys or network.proxies.addresses:
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads
         guard = _guard(confinement, network)

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from juneau.run import RunError, advice, git
+from juneau.run import RunError, advice, git, key_files
 from juneau.run.confinement import Confinement, Files
+from juneau.run.keys import Keys, Server
 
 pytestmark = pytest.mark.slow
 
@@ -129,6 +130,32 @@ def test_the_index_is_read_as_git_reads_it(init, option, shell):
     os.chdir("main")
     tracked = [*shell("git ls-files").split(), "sub"]
     assert [name for name in [*tracked, "su", "other"] if git.is_tracked(Path(name).absolute())] == tracked
+
+
+@pytest.mark.parametrize("init", ["", "--object-format=sha256"])
+@pytest.mark.parametrize(
+    ("step", "revision"),
+    [
+        ("git add .env", ""),
+        ("git commit -qam b; git update-index --skip-worktree .env", "HEAD"),
+        ("git commit -qam b; git rm -q --cached .env; git commit -qm c; git gc -q", "HEAD~"),
+        ("sed -i 's/$/\\r/' .env; git -c core.autocrlf=input add .env", ""),
+    ],
+)
+def test_a_key_in_gits_copy_of_a_hidden_file_stops_the_run(shell, monkeypatch, init, step, revision):
+    monkeypatch.setenv("API_KEY", "the-real-key")
+    keys = Keys([("API_KEY", Server("api.example.com"))])
+    keys.read()
+    shell(f"INIT={init}; {START}; echo API_KEY=$API_KEY >.env")
+    os.chdir("main")
+    key_files.check(keys, confined().paths, [])  # Git has only the version without the key
+
+    assert shell(f"{step}; git show {revision}:.env") == "API_KEY=the-real-key\n"
+    with pytest.raises(RunError, match=r"could read the key of API_KEY in Git's copy of \.env"):
+        key_files.check(keys, confined().paths, [])
+
+    os.chdir("sub")  # from here, the command sees neither the file nor the repository
+    key_files.check(keys, confined().paths, [])
 
 
 @pytest.mark.parametrize("place", ["main", "main/sub"])

@@ -299,12 +299,39 @@ def test_an_option_for_a_system_directory_starts_no_search_there(tmp_path, monke
         (tmp_path / name).mkdir(parents=True)
         (tmp_path / name / ".env").touch()
     paths = Paths({tmp_path / "usr": Access.READ, tmp_path / "usr/src/app": Access.READ})
-    assert list(key_files._candidates(paths)) == [tmp_path / "usr/src/app", tmp_path / "usr/src/app/.env"]
+    assert list(key_files._candidates(paths)) == [f"{tmp_path}/usr/src/app", f"{tmp_path}/usr/src/app/.env"]
 
 
 def test_another_dot_file_stops_the_run_too(user, cwd):
     (cwd / ".npmrc").write_text(f"//api.example.com/:_authToken={KEY}\n")
     assert user.run(OPTION, "true").stderr.endswith(" in .npmrc (add --hide .npmrc)\n")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        ".claude/settings.local.json",
+        ".sandbox-home/.codex/auth.json",
+        ".config/gh/hosts.yml",
+        "web/.vscode/launch.json",
+        "compose.yaml",
+        "config/secrets.toml",
+    ],
+)
+def test_a_key_in_the_settings_of_a_program_stops_the_run(user, cwd, name):
+    (cwd / name).parent.mkdir(parents=True, exist_ok=True)
+    (cwd / name).write_text(f'{{"API_KEY": "{KEY}"}}')
+    assert user.run(OPTION, "true").stderr.endswith(f" in {name} (add --hide {name})\n")
+    assert user.ok(OPTION, f"--hide={name}", "cat", name) == ""
+
+
+def test_the_user_learns_if_the_command_has_found_the_key(user, machine, cwd):
+    (cwd / "a/b").mkdir(parents=True)
+    (cwd / "a/b/key").write_text(KEY)
+    done = user.run(OPTION, "sh", "-c", f"API_KEY=$(cat a/b/key); {CURL} {URL}")
+    assert "juneau: the command has read the real key for api.example.com somewhere" in done.stderr
+    assert "real key" not in done.stdout
+    assert (KEY in done.stderr, machine.api.calls) == (False, [])
 
 
 @pytest.mark.parametrize(
