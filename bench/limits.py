@@ -66,7 +66,7 @@ LIMITS: Final = {
     "bad_service.worst": Limit(200, "ms", "their slowest answer"),
     "bad_service.memory": Limit(16, "MiB", "growth of the node daemon meanwhile"),
     "bad_service.reset": Limit(3, "s", "until the clients of a killed worker are reset"),
-    "two_workers.cost": Limit(1.05, "times", "a request's CPU time with two busy workers, compared with one"),
+    "two_workers.cost": Limit(1.05, "times", "a request's CPU time in two workers, against one equally busy"),
     "two_workers.time": Limit(1 / 1.2, "times", "their time for the same number of requests"),
     "worker.message": Limit(10, "ms", "reading the most expensive message of a worker"),
     "turn.new_vpc": Limit(100, "ms", "longest event loop iteration for a VPC with 1,000 Subnets"),

@@ -22,6 +22,13 @@ pytestmark = [pytest.mark.soak, pytest.mark.root]
 
 _SECONDS: Final = 3
 _ROUNDS: Final = effort(test=5, bench=25)  # a round's CPU time varies by a factor of two on a shared machine
+_RUNS: Final = (("one", 40), ("one", 20), ("two", 40))
+"""A lab, and the number of connections to it.
+
+A worker with more connections gets more requests in each iteration of its event loop, so each request costs
+less. The rate is therefore compared for the same connections in all, and the CPU time for the same
+connections to each worker.
+"""
 
 
 @pytest.mark.measures
@@ -31,7 +38,7 @@ def test_two_workers_share_the_load(tmp_path: Path, figure: Callable[[str], None
     other = shutil.copy(source, tmp_path / "other.py")
     labs = {"one": LabCli(tmp_path / "one"), "two": LabCli(tmp_path / "two")}
     places = {"one": (source, source), "two": (source, other)}
-    found: dict[str, list[tuple[float, float]]] = {"one": [], "two": []}
+    found: dict[tuple[str, int], list[tuple[float, float]]] = {run: [] for run in _RUNS}
     try:
         for name, lab in labs.items():
             first, second = places[name]
@@ -40,28 +47,27 @@ def test_two_workers_share_the_load(tmp_path: Path, figure: Callable[[str], None
         assert [len(lab.json("lab", "status")["workers"]) for lab in labs.values()] == [1, 2]
 
         for _ in range(_ROUNDS):
-            for name, lab in labs.items():
-                found[name].append(_measure(lab))
+            for name, connections in _RUNS:
+                found[name, connections].append(_measure(labs[name], connections))
     finally:
         for lab in labs.values():
             lab.run("lab", "down")
-    (one_rate, one_cost), (two_rate, two_cost) = (
-        [median(values) for values in zip(*found[name], strict=True)] for name in ("one", "two")
-    )
-    figure(f"one worker: {one_rate:.0f} requests/s, {one_cost:.1f} µs of CPU time each")
-    figure(f"two workers: {two_rate:.0f} requests/s, {two_cost:.1f} µs of CPU time each")
-    measure("two_workers.cost", two_cost / one_cost)
-    measure("two_workers.time", one_rate / two_rate)
+
+    rate, cost = {}, {}
+    for run, rounds in found.items():
+        rate[run], cost[run] = map(median, zip(*rounds, strict=True))
+        figure(f"{run[0]}, {run[1]} connections: {rate[run]:.0f} requests/s, {cost[run]:.1f} µs of CPU each")
+    measure("two_workers.cost", cost["two", 40] / cost["one", 20])
+    measure("two_workers.time", rate["one", 40] / rate["two", 40])
 
 
-def _measure(lab: LabCli) -> tuple[float, float]:
+def _measure(lab: LabCli, connections: int) -> tuple[float, float]:
     """Return requests per second, and the workers' CPU time for each in µs."""
     pids = [each["pid"] for each in lab.json("lab", "status")["workers"]]
     before = list(map(_cpu_s, pids))
+    options = ("9000", str(_SECONDS), "-c", str(connections // 2))
     clients = [
-        lab.start(
-            "lab", "exec", name, "--", str(program()), "many", address, "9000", str(_SECONDS), "-c", "20"
-        )
+        lab.start("lab", "exec", name, "--", str(program()), "many", address, *options)
         for name, address in (("a", "10.80.0.30"), ("b", "10.80.0.31"))
     ]
     answers = [json.loads(client.communicate(timeout=60)[0]) for client in clients]
