@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from juneau.netstack.types import Misuse
-from juneau.services import VpcService
+from juneau.services import VirtualService, VpcService
 from juneau.testing.handler_checks import ServiceDefect
 from juneau.testing.services import ServiceNetwork
 
@@ -39,6 +39,15 @@ async def with_yield(self, reader, writer):
 def test_a_handler_that_cannot_be_awaited(handler):
     with pytest.raises(TypeError, match="a TCP handler must be defined with `async def`"):
         call(handler)
+
+
+@pytest.mark.parametrize("base", [VpcService, VirtualService])
+@pytest.mark.parametrize("method", ["start", "serve"])
+def test_a_method_without_async(base, method):
+    faulty = type("Faulty", (base,), {"name": "faulty", method: lambda *_: None})
+    error = f"`{method}` must be defined with `async def`"
+    with pytest.raises(Exception, match=error), ServiceNetwork(faulty) as net:
+        net.pod("blue")
 
 
 async def awaits_a_cancelled_task(self, reader, writer):

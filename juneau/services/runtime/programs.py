@@ -9,6 +9,7 @@ from typing import Final
 from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import Vpc
 from juneau.services import members
+from juneau.services.awaitables import awaitable_of
 from juneau.services.framework import USE_DAEMONSET, VirtualService
 from juneau.services.hosting import own_tasks
 from juneau.services.hosting.open_servers import OpenServers
@@ -63,7 +64,7 @@ class StartStopProgram(WorkerWideProgram):
         """Call the service's `start`, report success with `started`, and call its `stop` at shutdown."""
         # Servers that `start` opens are recorded in `self.servers`. Its outgoing sockets reach no Pod.
         with self.servers.entered(), as_start():
-            await self._service.start()
+            await awaitable_of(self._service.start(), "`start`")
         # `listeners` may need a key that the Secret does not have yet. If it fails here, it is tried again.
         self._service.listeners()
 
@@ -72,7 +73,7 @@ class StartStopProgram(WorkerWideProgram):
         await self._run_until_stop(started)
 
         try:
-            await self._service.stop()
+            await awaitable_of(self._service.stop(), "`stop`")
         except Exception:  # noqa: BLE001 - the other services must stop too
             log.exception("stop %s", self._service.name)
 
@@ -113,7 +114,7 @@ class ServeProgram(Program):
         try:
             # Inside this block, asyncio opens servers in the VPC, and not on the node.
             with self.servers.entered():
-                await self._service.serve(self._vpc)
+                await awaitable_of(self._service.serve(self._vpc), "`serve`")
             await keep_servers_open(self.servers)
         finally:
             # If the service is leaving the VPC for good, run the shutdown hooks of its web applications. If

@@ -18,11 +18,12 @@ from juneau.netstack.aio.cpu_account import TURN_S, CpuAccount
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import AnyIp, Misuse, TxPacket, as_ip, format_ip
 from juneau.services import Readiness, Registry, VirtualService, readiness
+from juneau.services.awaitables import awaitable_of
 from juneau.services.metrics import Metrics
 from juneau.services.runtime import standalone
 from juneau.services.runtime.registry import Binding
 from juneau.services.runtime.service_manager import ServiceManager
-from juneau.services.tcp_handler_runner import StreamHandler, awaitable_of_handler
+from juneau.services.tcp_handler_runner import StreamHandler
 from juneau.testing.handler_checks import watch
 from juneau.testing.network import Host
 from juneau.testing.network.hosts.host import REAP_ROUNDS
@@ -292,6 +293,6 @@ class _Registry(Registry):
             self.running[task] = writer
             task.add_done_callback(self.running.pop)
             watch(reader, writer)
-            await awaitable_of_handler(handle(reader, writer))
+            await awaitable_of(handle(reader, writer), "a TCP handler")
 
         return await super().listen_tcp(spec, watched, **options)
