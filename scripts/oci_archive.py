@@ -52,11 +52,13 @@ def write(out: Path, name: str, layers: Iterable[Path], config: dict[str, Any]) 
             with layer.open("rb") as file:
                 described.append(blobs.add("layer.v1.tar+gzip", file))
         system = {"architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()), "os": "linux"}
-        configured = blobs.add_json(
-            "config.v1+json",
-            system
-            | {"config": {"Env": [_PATH]} | config, "rootfs": {"type": "layers", "diff_ids": contents}},
-        )
+        image = {
+            "config": {"Env": [_PATH]} | config,
+            "rootfs": {"type": "layers", "diff_ids": contents},
+            # Podman builds on an image only if its history has an entry for each layer.
+            "history": [{"created": "1970-01-01T00:00:00Z"} for _ in contents],
+        }
+        configured = blobs.add_json("config.v1+json", system | image)
         manifest = blobs.add_json("manifest.v1+json", _manifest(config=configured, layers=described))
         names = {"io.containerd.image.name": _full(name), "org.opencontainers.image.ref.name": name}
         index = {"schemaVersion": 2, "manifests": [manifest | {"platform": system, "annotations": names}]}
