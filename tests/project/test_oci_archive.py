@@ -64,6 +64,7 @@ def test_an_image_leads_from_its_index_to_its_files(folder: Path, tmp_path: Path
     (layer,) = manifest["layers"]
     content = gzip.decompress(blob(files, layer))
     assert config["rootfs"]["diff_ids"] == [f"sha256:{hashlib.sha256(content).hexdigest()}"]
+    assert len(config["history"]) == 1, "Podman builds on an image only if each layer has an entry"
     with tarfile.open(fileobj=io.BytesIO(content)) as tar:
         assert tar.getnames() == ["bin", "bin/dash", "bin/sh", "lib"]
         assert tar.getmember("bin/dash").mode == 0o4755
