@@ -32,7 +32,7 @@ def check(keys: Keys, paths: Paths, profiles: Sequence[Path]) -> None:
     ]
     variables: dict[str, None] = {}
     found: dict[Path, str] = {}
-    for path in (*git_configs, *profiles, *_candidates(paths)):
+    for path in map(str, (*git_configs, *profiles, *_candidates(paths))):
         with suppress(OSError):
             content = _content_of(path)
             in_file = keys.variables_in(_searchable(content))
@@ -109,7 +109,7 @@ def _is_root(path: Path, paths: Paths) -> bool:
     return path not in SYSTEM or path == Path.cwd()
 
 
-def _content_of(path: str | Path) -> bytes:
+def _content_of(path: str) -> bytes:
     """Return the beginning of a regular file, and nothing for any other kind of file. Raises OSError."""
     if not os.path.isfile(path):
         return b""
