@@ -151,7 +151,7 @@ def is_tracked(path: Path) -> bool:
     for top in tops(path.parent)[:1]:
         directory = _directory_of(top)
         name = os.fsencode(path.relative_to(top))
-        hash_bytes = 32 if _setting(config_of(top), "objectFormat") == "sha256" else 20
+        hash_bytes = hashlib.new(_object_format(top)).digest_size
         for index in (directory / "index", *directory.glob("sharedindex.*")):
             with suppress(OSError, ValueError, IndexError, struct.error):
                 for entry in _entries(read_untrusted(index, _LARGEST_INDEX), hash_bytes):
@@ -166,11 +166,16 @@ def stores_with(path: Path, content: bytes) -> Iterator[Path]:
     """
     for top in tops(path.parent):
         store = _common(_directory_of(top)) / "objects"
-        algorithm = "sha256" if _setting(config_of(top), "objectFormat") == "sha256" else "sha1"
+        algorithm = _object_format(top)
         versions = {content, content.replace(b"\r\n", b"\n")}  # for core.autocrlf
         ids = [hashlib.new(algorithm, b"blob %d\0%b" % (len(each), each)).digest() for each in versions]
         if any(_has_object(store, each) for each in ids):
             yield store
+
+
+def _object_format(top: Path) -> str:
+    """Return the name of the hash function from which the repository's object ids are made."""
+    return "sha256" if _setting(config_of(top), "objectFormat") == "sha256" else "sha1"
 
 
 def _has_object(store: Path, object_id: bytes) -> bool:
