@@ -21,6 +21,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.node.linux.netns import run_inside
+from juneau.node.workers.sandboxed import forks
 from tests.harness.measurements import effort, measure
 from tests.lab import labcli
 from tests.lab.isolated_host import isolated_host
@@ -88,6 +89,39 @@ def test_a_blocked_worker_is_counted_and_its_stack_is_logged(shared: LabCli) -> 
     run(shared, "def stands_here():\n    import time; time.sleep(4)\nstands_here()")
     wait_until(lambda: "line 2 in stands_here" in shared.log())
     assert worker(shared)["events"]["worker.blocked"] > before
+
+
+@pytest.mark.parametrize("end", ["raise MemoryError", "sys.exit()", "result = 'child'"])
+def test_a_child_that_returns_into_the_event_loop_does_not_disturb_its_worker(
+    shared: LabCli, end: str
+) -> None:
+    pid, warnings = worker(shared)["pid"], shared.log().count(forks.RETURNED)
+    code = f"import os, sys\nif not os.fork(): {end}\nelse: result = os.waitstatus_to_exitcode(os.wait()[1])"
+    assert run(shared, code) == "1"
+    assert (run(shared, "result = 'works'"), worker(shared)["pid"]) == ("works", pid)
+    wait_until(lambda: shared.log().count(forks.RETURNED) == warnings + 1)
+
+
+def test_a_child_can_run_an_event_loop_of_its_own(shared: LabCli) -> None:
+    code = """
+import asyncio, multiprocessing, sys
+def main(): sys.exit(asyncio.run(asyncio.sleep(0.1, 7)))
+child = multiprocessing.get_context("fork").Process(target=main)
+child.start()
+child.join()
+result = child.exitcode
+"""
+    assert run(shared, code) == "7"
+
+
+def test_the_status_names_a_worker_that_sends_heartbeats_but_no_responses(shared: LabCli) -> None:
+    run(shared, MAPS + "maps._tell.__self__._channel.transport.pause_reading()")
+    try:
+        status = shared.json("lab", "status")
+    finally:
+        run(shared, MAPS + "maps._tell.__self__._channel.transport.resume_reading()")
+    [late] = [row["service"] for row in status["services"] if row["error"] == "it has not responded in 5 s"]
+    assert late.endswith("eval_service.py")
 
 
 @pytest.mark.measures

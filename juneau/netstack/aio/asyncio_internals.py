@@ -74,6 +74,13 @@ def done_callbacks_of(future: asyncio.Future[Any]) -> list[object]:
     return [callback for callback, _ in future._callbacks or ()]
 
 
+def epoll_descriptor(loop: Any) -> int:
+    """Return the descriptor on which a loop of asyncio or uvloop waits."""
+    if isinstance(loop, asyncio.BaseEventLoop):
+        return int(cast(Any, loop)._selector.fileno())
+    return int(loop._get_backend_id())
+
+
 # TLS
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import ast
 import asyncio
 import inspect
+import os
 import socket
 import ssl
 import sys
 from asyncio import base_subprocess, constants, protocols, sslproto, transports
+from contextlib import closing
 
 import pytest
 
@@ -104,10 +106,19 @@ async def test_asyncio_has_what_the_functions_use(originals):
         transports,
         *originals.values(),
     ]
-    for name in private_attributes(asyncio_internals):
+    of_loops = {"_selector", "_get_backend_id"}  # the next test uses these
+    for name in private_attributes(asyncio_internals) - of_loops:
         assert any(hasattr(owner, name) for owner in owners), f"{name} {ADAPT}"
     upper = asyncio_internals.tls_transport_of(tls)
     assert asyncio_internals.is_tls_transport(upper)
+
+
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_a_loops_epoll_instance_is_found(library):
+    with closing(pytest.importorskip(library).new_event_loop()) as loop:
+        assert os.readlink(f"/proc/self/fd/{asyncio_internals.epoll_descriptor(loop)}").endswith(
+            "[eventpoll]"
+        )
 
 
 async def test_the_plain_transport_is_found_below_tls(originals):

@@ -34,7 +34,7 @@ from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.messages import Command, WorkerConfig
 from juneau.node.workers.pod_identities import PodIdentities
-from juneau.node.workers.sandboxed import sandbox, service_runner
+from juneau.node.workers.sandboxed import forks, sandbox, service_runner
 from juneau.node.workers.sandboxed.resource_monitor import ResourceMonitor, measure
 from juneau.node.workers.sandboxed.service_runner import ServiceRunner
 from juneau.node.workers.settings import why_one_worker
@@ -338,6 +338,7 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
 
     async def serve() -> None:
         reader, writer = await asyncio.open_unix_connection(sock=channel)
+        forks.separate_from_loop(channel, config.tap_fds)
         process = WorkerProcess(config, services, writer)
         unscoped_sockets.watch(process.host.on_sent_to_node)
         if config.reload:
