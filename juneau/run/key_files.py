@@ -10,6 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -32,7 +33,7 @@ def check(keys: Keys, paths: Paths, profiles: Sequence[Path]) -> None:
     ]
     variables: dict[str, None] = {}
     found: dict[Path, str] = {}
-    for path in map(str, (*git_configs, *profiles, *_candidates(paths))):
+    for path in chain(map(str, (*git_configs, *profiles)), _candidates(paths)):
         with suppress(OSError):
             content = _content_of(path)
             in_file = keys.variables_in(_searchable(content))

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -300,6 +301,17 @@ def test_an_option_for_a_system_directory_starts_no_search_there(tmp_path, monke
         (tmp_path / name / ".env").touch()
     paths = Paths({tmp_path / "usr": Access.READ, tmp_path / "usr/src/app": Access.READ})
     assert list(key_files._candidates(paths)) == [f"{tmp_path}/usr/src/app", f"{tmp_path}/usr/src/app/.env"]
+
+
+def test_the_time_for_reading_files_counts_towards_the_limit_of_the_search(tmp_path, monkeypatch, capfd):
+    for number in range(20):
+        (tmp_path / f"{number}.json").write_text("settings")
+    read = []  # each file takes a second
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(key_files, "time", SimpleNamespace(monotonic=lambda: read.count(b"settings")))
+    key_files.check(SimpleNamespace(variables_in=read.append), Paths({tmp_path: Access.READ}), [])
+    assert read.count(b"settings") == 6
+    assert "the search for keys in files has stopped after 5 s" in capfd.readouterr().err
 
 
 def test_another_dot_file_stops_the_run_too(user, cwd):
