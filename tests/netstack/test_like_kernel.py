@@ -244,6 +244,23 @@ def test_eof_after_a_resume_waits_for_the_tasks_that_are_ready(ours):
         machine.teardown()
 
 
+@pytest.mark.parametrize("ours", OURS)
+def test_a_paused_tls_stream_gets_the_reset_of_a_flood_when_it_resumes_at_the_latest(machines, ours):
+    machine = machines["tls"](ours)
+    try:
+        machine.connect((Plain, False), (Streams, False), ({}, {}))
+        machine.pause_or_resume(SERVER)
+        for world in machine.worlds:
+            client, server = world.programs
+            client.aborts_with_linger_0, client.wakes_tasks, server.wakes_tasks = True, False, False
+            world.turn(CLIENT, client.flood)
+            world.step(CLIENT, client.abort)
+            world.step(SERVER, server.resume)
+            assert ("server", "read", "ConnectionResetError", 1) in world.log
+    finally:
+        machine.teardown()
+
+
 @pytest.mark.parametrize("reaction", [(1, ["abort", "write"]), (3, ["resume"])])
 def test_programs_that_go_on_after_both_sides_have_closed_tls(machines, reaction):
     machine = machines["tls"]("stack-asyncio")

@@ -99,6 +99,7 @@ class Program:
 
 class Tcp(Program):
     aborts_with_linger_0 = True
+    has_paused_only_its_task = False
 
     def __init__(self, name, log, *, keep_open, tls):
         super().__init__(name, log)
@@ -224,6 +225,8 @@ class Tcp(Program):
 
     def abort(self):
         """Without SO_LINGER 0, ours ends with a later RST, as documented, and the kernel's with FIN."""
+        if self.tls and self.is_flooding and self.has_sent_in_turn and self.peer.has_paused_only_its_task:
+            return  # the size of its first read decides whether it notices the reset before it resumes
         # The peer answers close_notify by itself, so `_may_send` could not prevent a second write after FIN.
         if self.aborts_with_linger_0 or (self.tls and self.has_closed):
             self._set(socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -252,6 +255,10 @@ class Streams(Tcp):
     """A task reads until `pause` cancels it. Each write is followed by a task that awaits `drain`."""
 
     _reading = None
+
+    @property
+    def has_paused_only_its_task(self):
+        return not self.is_reading
 
     async def listen(self, api, host, port):
         self.server = await _streams_of(api).start_server(self._begin, host, port, limit=1, **self.tls)
