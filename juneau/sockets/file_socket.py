@@ -23,7 +23,8 @@ On a simulated host, a socket differs from Linux in these ways. docs/reference/t
   MSG_MORE for UDP; broadcast; multicast; EPOLLET for a pipe; Unix and raw sockets. `socketpair` reports
   AF_UNIX, but uses TCP or UDP over loopback.
 - IPv6 has no link-local addresses, flow labels or zones. A connected dual-stack UDP socket stays in the
-  address family of its first peer.
+  address family of its first peer. Once a TCP socket that is bound to `::` has connected over IPv6, another
+  can bind to its port at `0.0.0.0`.
 - A `connect` to a host that is down times out, instead of failing with EHOSTUNREACH.
 - Where Linux leaves the bytes of MSG_TRUNC undefined, they are zeros.
 - A socket may listen after a failed `connect`, and may connect after `shutdown`. If it listens after

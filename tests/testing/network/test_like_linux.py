@@ -166,6 +166,8 @@ class BothSides(RuleBasedStateMachine):
         self.host = self.net.host("here")
         self.kernel, self.simulated = Side(next(FIRST_PORTS)), Side(1024)
         self.history = defaultdict(set)
+        self.connected_from_wildcard = set()
+        """The ports of the TCP sockets that were bound to `::` when they connected."""
 
     def both(self, call):
         expected = self.kernel.outcome(call)
@@ -215,6 +217,9 @@ class BothSides(RuleBasedStateMachine):
 
     @rule(sock=sockets, ip=ips | foreign_ips, port=ports | st.none())
     def bind(self, sock, ip, port):
+        ip_of_socket, _ = self.kernel.address(sock, ip, port)
+        if ip_of_socket.endswith("0.0.0.0") and f"port {port}" in self.connected_from_wildcard:
+            return  # Linux still counts IPv4's wildcard as in use
         self.both(lambda side: side[sock].bind(side.address(sock, ip, port)))
 
     @rule(sock=sockets)
@@ -241,6 +246,8 @@ class BothSides(RuleBasedStateMachine):
         own = self.kernel.outcome(lambda side: side[sock].getsockname())
         if f"port {port}" in own and "shutdown" in self.calls(sock):
             return  # a socket that is shut down connects to itself
+        if self.kind == SOCK_STREAM and own[0] == "::" and ip not in MAPPED:
+            self.connected_from_wildcard.add(own[1])
         if "listen" not in self.calls(sock):  # versions of Linux differ
             self.calls(sock).add("connect")
             self.both(lambda side: getattr(side[sock], name)(side.address(sock, ip, port)))
