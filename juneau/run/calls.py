@@ -26,7 +26,7 @@ from juneau.services.forwarding.exchange import Route
 from juneau.services.forwarding.headers import METHOD_OVERRIDES, normalized
 from juneau.services.forwarding.http_connection import ConnectionFailed
 from juneau.services.forwarding.masking import with_escaped_forms, with_stars
-from juneau.services.forwarding.refusal import Refusal
+from juneau.services.forwarding.refusal import Reason, Refusal
 from juneau.services.forwarding.request_checks import CheckedRequest
 from juneau.services.forwarding.upstream import Upstream
 from juneau.services.forwarding.upstream_reuse import Sharing
@@ -71,6 +71,7 @@ class Calls:
             connection = ClientConnection(
                 reader, writer, connect=self._connect, on_server=watch, piece_bytes=_PIECE_BYTES
             )
+            upload.is_held = lambda: connection.has_unsent_body
             async with asyncio.TaskGroup() as tasks:
                 calls = tasks.create_task(self._forward_all(connection, writer))
                 # While the server is silent, only this wait notices that the command has given up.
@@ -79,7 +80,7 @@ class Calls:
                 keepalive.close()
                 if not calls.done():
                     await asyncio.wait([calls], timeout=_AFTER_CLOSE_S)
-                while not calls.done() and unacknowledged_bytes(upload.sock):
+                while not calls.done() and (connection.has_unsent_body or unacknowledged_bytes(upload.sock)):
                     await asyncio.wait([calls], timeout=_AFTER_CLOSE_S)
                 calls.cancel()
 
@@ -98,6 +99,8 @@ class Calls:
                     )
                     await connection.forward(request, self._route(request), self._sharing)
                 except Refusal as refusal:
+                    if connection.has_unsent_body and refusal.reason is Reason.UPSTREAM:
+                        self._uploads.on_loss()
                     say_once(advice.with_remedy(str(refusal)))
                     # SDKs show the message of an error, and look for it in one of these two places.
                     error = {"message": f"juneau: {refusal}"}

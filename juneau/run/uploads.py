@@ -48,6 +48,8 @@ class Upload:
         self.sock = sock
         """The socket to the peer, or None while that is being connected."""
         self.is_lost = False
+        self.is_held: Callable[[], bool] = bool
+        """Returns whether a proxy has data that it has not yet written to `sock`."""
         self._on_end = on_end
         self._has_ended = False
         self._copy: socket.socket | None = None
@@ -71,6 +73,8 @@ class Upload:
         state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
         left = unacknowledged_bytes(sock)
         acknowledged = acknowledged_bytes(sock)
+        if self.is_held():
+            return acknowledged
         is_incomplete = bool(
             sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER)
         )  # `splice` clears it at EOF
@@ -109,6 +113,10 @@ class Uploads:
         self._open[upload] = None
         return upload
 
+    def on_loss(self) -> None:
+        """Note that a proxy could not pass data on. Before its exit, the command gets that error itself."""
+        self._lost += 1
+
     async def deliver(self, delay_s: float, *, has_failed: bool) -> bool:
         """After the command's exit, wait as long as its peers take data. Return whether they have got all of
         it, and print a line if not. `delay_s` is the link's delay, and `has_failed` is about the command.
@@ -116,6 +124,7 @@ class Uploads:
         stall_s = (_FAILED_STALL_S if has_failed else last_data.STALL_S) + 8 * delay_s
         notice = "the command has ended, but its data is still being delivered (Ctrl-C gives up)"
         timer = asyncio.get_running_loop().call_later(_NOTICE_S, say, notice)
+        self._lost = 0
         try:
             self._pending()  # at once, to see how each connection ends
             await asyncio.sleep(delay_s)
@@ -127,7 +136,7 @@ class Uploads:
         if stalled:
             say(f"some data of the command was not delivered: its peer has taken none for {stall_s:.0f} s")
         if self._lost:
-            say("some data of the command was not delivered: its peer has reset the connection")
+            say("some data of the command was not delivered: its peer has reset or refused the connection")
         return not stalled and not self._lost
 
     def _pending(self) -> list[object]:

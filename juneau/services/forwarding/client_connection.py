@@ -73,6 +73,10 @@ class ClientConnection:
         self._client = HttpConnection(h11.SERVER, reader, writer, piece_bytes)
         self._kept: KeptServer | None = None
         self._is_head_request = False
+        self.has_unsent_body = False
+        """Whether some of the current request's body has yet to reach the server's socket. If `forward`
+        raises Refusal, it keeps its value until `refuse`.
+        """
 
     @property
     def status(self) -> int | None:
@@ -91,13 +95,19 @@ class ClientConnection:
 
         Without `sharing`, no other connection of a client uses the same upstream connection.
         """
+        self.has_unsent_body = request.has_body
         try:
             await self._forward(request, route, sharing)
         except Refusal:
             raise
         except BaseException:
+            self._end_body()
             self._client.abort()  # half an answer must not look complete
             raise
+        self._end_body()  # a server that has answered needs no more
+
+    def _end_body(self) -> None:
+        self.has_unsent_body = False
 
     async def _forward(self, request: CheckedRequest, route: Route, sharing: Sharing | None) -> None:
         kept = self._kept
@@ -140,7 +150,15 @@ class ClientConnection:
     ) -> None:
         """Make the call on this connection. Keep that if the call is complete, and end it otherwise."""
         host = route.upstream.host
-        exchange = Exchange(self._client, server, request, route, self._must_close, will_repeat=will_repeat)
+        exchange = Exchange(
+            self._client,
+            server,
+            request,
+            route,
+            self._must_close,
+            will_repeat=will_repeat,
+            on_body_sent=self._end_body,
+        )
         try:
             await exchange.run()
             if exchange.may_reuse_server and server.start_next_call():
@@ -163,6 +181,7 @@ class ClientConnection:
 
     async def refuse(self, reason: Reason, body: bytes, content_type: str = "text/plain") -> None:
         """Answer the call with an error. If the server's answer has begun, reset the connection instead."""
+        self._end_body()
         client = self._client
         if self.status is not None:
             client.abort()  # half an answer must not look complete

@@ -74,8 +74,13 @@ class Exchange:
         must_close: Callable[[], bool],
         *,
         will_repeat: bool,
+        on_body_sent: Callable[[], None],
     ) -> None:
-        """`will_repeat` says that the caller repeats the request if the server's connection fails."""
+        """`will_repeat` says that the caller repeats the request if the server's connection fails.
+
+        `on_body_sent` is called when the server's transport has taken the request's whole body.
+        """
+        self._on_body_sent = on_body_sent
         self._will_repeat = will_repeat
         self._client = client
         self._server = server
@@ -162,6 +167,9 @@ class Exchange:
                 sent = 0
         self._server.send(_END_OF_MESSAGE)  # without trailers, which a server may treat as headers
         await self._server.flush()
+        await asyncio.sleep(0)  # uvloop writes at the end of an iteration, and only then finds a reset
+        if self._server.is_open():
+            self._on_body_sent()
 
     async def _upload_beside_answer(self) -> None:
         try:

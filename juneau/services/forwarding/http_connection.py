@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 
 import h11
 
-from juneau.netstack.aio.asyncio_internals import set_read_limit, take_unread
+from juneau.netstack.aio.asyncio_internals import plain_transport, set_read_limit, take_unread
 
 LARGEST_HEAD: Final = 32 * 1024
 """The most bytes of a request line or a status line, the headers, and the empty line after them."""
@@ -66,6 +66,11 @@ class HttpConnection:
     @property
     def sock(self) -> socket.socket:
         return cast(socket.socket, self._writer.get_extra_info("socket"))
+
+    def is_open(self) -> bool:
+        """Return whether every write so far has succeeded. A TLS transport learns of a failure later."""
+        transport = plain_transport(self._writer.transport)
+        return transport is not None and not transport.is_closing()
 
     def is_quiet(self) -> bool:
         """Between two calls, return whether the peer has neither closed the connection nor sent anything."""

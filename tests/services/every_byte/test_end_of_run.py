@@ -49,7 +49,9 @@ if host.startswith("api"):
     sock.sendall(f"PUT / HTTP/1.1\\r\\nHost: {host}\\r\\nContent-Length: {len(data)}\\r\\n\\r\\n".encode())
 sock.sendall(data)
 """
-JUNEAU = """import runpy, juneau.base.last_data, juneau.run.uploads
+JUNEAU = """import runpy, signal, juneau.base.last_data, juneau.run.uploads
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+{patch}
 juneau.base.last_data.STALL_S = {stall_s}
 juneau.run.uploads._NOTICE_S = 0
 runpy.run_module("juneau.cli.main", run_name="__main__")
@@ -85,10 +87,17 @@ def user(machine, cwd):  # noqa: F811
 
 
 @contextmanager
-def uploading(user, way, data, stall_s=TIMEOUT_S):
+def uploading(user, way, data, stall_s=TIMEOUT_S, patch=""):
     """Yield the process of juneau, the socket of the command's peer, and an event for the command's end."""
     (user.cwd / "data").write_bytes(data)
-    user.command = [*user.as_user, sys.executable, "-P", "-c", JUNEAU.format(stall_s=stall_s), "run"]
+    user.command = [
+        *user.as_user,
+        sys.executable,
+        "-P",
+        "-c",
+        JUNEAU.format(stall_s=stall_s, patch=patch),
+        "run",
+    ]
     option, *address = WAYS[way]
     with ExitStack() as undo:
         if way not in ("publish", "key"):
@@ -174,6 +183,54 @@ def test_a_run_that_loses_data_fails(user, way, ending, size, unread):
             process.send_signal(signal.SIGINT)
         assert process.wait(TIMEOUT_S) == (-signal.SIGINT if ending == "Ctrl-C" else 1)
         assert ending == "Ctrl-C" or "was not delivered" in process.stderr.read()
+
+
+HOLD_BODY = """import asyncio, os, time
+from juneau.services.forwarding.exchange import Exchange
+upload = Exchange._upload
+async def held(exchange):
+    await exchange._server.flush()
+    while not os.path.exists("block"):
+        await asyncio.sleep(0.01)
+    os.write(2, b"blocked\\n")
+    while not os.path.exists("closed"):
+        time.sleep(0.01)
+    await upload(exchange)
+Exchange._upload = held
+"""
+"""The proxy sends only a request's head. If the file `block` appears, it writes the body after the server has
+closed, and before the event loop can notice that.
+"""
+
+
+@pytest.mark.parametrize("size", [1_000, 300_000])
+@pytest.mark.parametrize("ending", ["closes", "resets", "resets just before the write"])
+def test_a_run_fails_if_the_server_leaves_while_the_proxy_has_the_whole_body(user, size, ending):
+    with uploading(user, "key", DATA[:size], patch=HOLD_BODY) as (process, sock, has_ended):
+        assert has_ended.wait(TIMEOUT_S)
+        if ending == "resets just before the write":
+            (user.cwd / "block").touch()
+            assert process.stderr.readline() == "blocked\n"
+        reset_on_close(sock, ending != "closes")
+        sock.close()
+        (user.cwd / "closed").touch()
+        assert process.wait(TIMEOUT_S) == 1
+        assert "was not delivered" in process.stderr.read()
+
+
+def test_a_body_arrives_if_the_proxy_connects_long_after_the_command_has_closed(user):
+    patch = """import asyncio, juneau.run.calls
+from juneau.services.forwarding import upstream
+juneau.run.calls._AFTER_CLOSE_S = 0.05
+async def late(*args, connect=upstream.connect, **options):
+    await asyncio.sleep(1)
+    return await connect(*args, **options)
+upstream.connect = late
+"""
+    with uploading(user, "key", DATA[:1_000], patch=patch) as (process, sock, _):
+        assert read(sock, 1_000) == DATA[:1_000]
+        sock.close()
+        assert process.wait(TIMEOUT_S) == 0
 
 
 def test_a_slow_handler_reads_every_byte(user):
