@@ -44,9 +44,9 @@ def unacknowledged_bytes(sock: socket.socket | None) -> int:
 class Upload:
     """The direction from the command to its peer, of one connection. Forward the connection in its `with`."""
 
-    def __init__(self, sock: socket.socket | None, on_end: Callable[[Upload], None]) -> None:
-        self.sock = sock
-        """The socket to the peer, or None while that is being connected."""
+    def __init__(self, on_end: Callable[[Upload], None], has_exited: Callable[[], bool]) -> None:
+        self._sock: socket.socket | None = None
+        self._has_exited = has_exited
         self.is_lost = False
         self.is_held: Callable[[], bool] = bool
         """Returns whether a proxy has data that it has not yet written to `sock`."""
@@ -55,6 +55,19 @@ class Upload:
         self._copy: socket.socket | None = None
         """After the command's exit, a duplicate of `sock`, which outlives the closing of `sock`."""
         self._acknowledged_at_exit = 0
+
+    @property
+    def sock(self) -> socket.socket | None:
+        """The socket to the peer, or None while that is being connected."""
+        return self._sock
+
+    @sock.setter
+    def sock(self, sock: socket.socket | None) -> None:
+        self._sock = sock
+        if self._has_exited():  # the socket may be reset and closed before the next poll
+            self.close()
+            self._copy = None
+            self._duplicate()
 
     def __enter__(self) -> Self:
         return self
@@ -107,15 +120,17 @@ class Uploads:
         """Returns an item for each connection that has not passed all its data through the stack."""
         self._open: dict[Upload, None] = {}
         self._lost = 0
+        self._has_exited = False
 
     def track(self, sock: socket.socket | None = None) -> Upload:
-        upload = Upload(sock, lambda ended: self._open.pop(ended, None))
+        upload = Upload(lambda ended: self._open.pop(ended, None), lambda: self._has_exited)
+        upload.sock = sock
         self._open[upload] = None
         return upload
 
     def on_loss(self) -> None:
         """Note that a proxy could not pass data on. Before its exit, the command gets that error itself."""
-        self._lost += 1
+        self._lost += self._has_exited
 
     async def deliver(self, delay_s: float, *, has_failed: bool) -> bool:
         """After the command's exit, wait as long as its peers take data. Return whether they have got all of
@@ -124,7 +139,7 @@ class Uploads:
         stall_s = (_FAILED_STALL_S if has_failed else last_data.STALL_S) + 8 * delay_s
         notice = "the command has ended, but its data is still being delivered (Ctrl-C gives up)"
         timer = asyncio.get_running_loop().call_later(_NOTICE_S, say, notice)
-        self._lost = 0
+        self._has_exited = True
         try:
             self._pending()  # at once, to see how each connection ends
             await asyncio.sleep(delay_s)

@@ -218,8 +218,7 @@ def test_a_run_fails_if_the_server_leaves_while_the_proxy_has_the_whole_body(use
         assert "was not delivered" in process.stderr.read()
 
 
-def test_a_body_arrives_if_the_proxy_connects_long_after_the_command_has_closed(user):
-    patch = """import asyncio, juneau.run.calls
+LATE_CONNECT = """import asyncio, juneau.run.calls
 from juneau.services.forwarding import upstream
 juneau.run.calls._AFTER_CLOSE_S = 0.05
 async def late(*args, connect=upstream.connect, **options):
@@ -227,7 +226,19 @@ async def late(*args, connect=upstream.connect, **options):
     return await connect(*args, **options)
 upstream.connect = late
 """
-    with uploading(user, "key", DATA[:1_000], patch=patch) as (process, sock, _):
+
+
+def test_a_run_fails_if_a_connection_begins_and_is_reset_between_two_polls(user):
+    patch = LATE_CONNECT + "juneau.base.last_data._POLL_S = 2"
+    with uploading(user, "key", DATA[:300_000], patch=patch) as (process, sock, _):
+        time.sleep(0.2)  # the proxy writes the whole body to its socket
+        reset_on_close(sock, True)
+        sock.close()
+        assert process.wait(TIMEOUT_S) == 1
+
+
+def test_a_body_arrives_if_the_proxy_connects_long_after_the_command_has_closed(user):
+    with uploading(user, "key", DATA[:1_000], patch=LATE_CONNECT) as (process, sock, _):
         assert read(sock, 1_000) == DATA[:1_000]
         sock.close()
         assert process.wait(TIMEOUT_S) == 0
