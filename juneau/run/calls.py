@@ -71,7 +71,7 @@ class Calls:
             connection = ClientConnection(
                 reader, writer, connect=self._connect, on_server=watch, piece_bytes=_PIECE_BYTES
             )
-            upload.is_held = lambda: connection.has_unsent_body
+            upload.has_buffered_data = lambda: connection.has_unsent_body
             async with asyncio.TaskGroup() as tasks:
                 calls = tasks.create_task(self._forward_all(connection, writer))
                 # While the server is silent, only this wait notices that the command has given up.

@@ -48,7 +48,7 @@ class Upload:
         self._sock: socket.socket | None = None
         self._has_exited = has_exited
         self.is_lost = False
-        self.is_held: Callable[[], bool] = bool
+        self.has_buffered_data: Callable[[], bool] = lambda: False
         """Returns whether a proxy has data that it has not yet written to `sock`."""
         self._on_end = on_end
         self._has_ended = False
@@ -86,7 +86,7 @@ class Upload:
         state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
         left = unacknowledged_bytes(sock)
         acknowledged = acknowledged_bytes(sock)
-        if self.is_held():
+        if self.has_buffered_data():
             return acknowledged
         is_incomplete = bool(
             sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER)
@@ -130,7 +130,8 @@ class Uploads:
 
     def on_loss(self) -> None:
         """Note that a proxy could not pass data on. Before its exit, the command gets that error itself."""
-        self._lost += self._has_exited
+        if self._has_exited:
+            self._lost += 1
 
     async def deliver(self, delay_s: float, *, has_failed: bool) -> bool:
         """After the command's exit, wait as long as its peers take data. Return whether they have got all of
