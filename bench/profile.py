@@ -99,18 +99,20 @@ def profile(peer: Peer, workload: str, seconds: float) -> Profile:
         cpu_s, elapsed = peer.cpu_s() - before, time.monotonic() - started
         spy = _start_spy(pid, raw, seconds)
         measure(peer, seconds)
-        spy.wait(30)
+        _, errors = spy.communicate(timeout=30)
+        if spy.returncode:
+            raise SystemExit(f"bench.profile: py-spy could not sample the server:\n{errors.strip()}")
         found = shares(raw.read_text().splitlines())
     figure = measured[workload] if isinstance(measured, Mapping) else measured
     assert figure is not None  # juneau supports every workload
     return Profile(workload, unit, cpu_s * 1e6 / (per_second(figure) * min(seconds, elapsed)), found)
 
 
-def _start_spy(pid: int, raw: Path, seconds: float) -> subprocess.Popen[bytes]:
+def _start_spy(pid: int, raw: Path, seconds: float) -> subprocess.Popen[str]:
     spy = str(Path(sys.executable).with_name("py-spy"))
     command = [spy, "record", "-p", str(pid), "-r", str(RATE), "-n", "-f", "raw", "-o", str(raw)]
-    quiet = subprocess.DEVNULL
-    return subprocess.Popen([*command, "-d", str(max(1, round(seconds)))], stdout=quiet, stderr=quiet)
+    command += ["-d", str(max(1, round(seconds)))]
+    return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
 
 
 def table(profiles: Iterable[Profile]) -> str:
