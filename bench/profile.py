@@ -7,16 +7,16 @@ second. The process's CPU time is divided among components in proportion to thei
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.model import Peer, Settings
+from bench.model import BenchError, Peer, Settings, run
 from bench.peers.juneau import juneau
 from bench.report import markdown
 from bench.workloads import WORKLOADS
@@ -92,27 +92,24 @@ def profile(peer: Peer, workload: str, seconds: float) -> Profile:
     unit, per_second = _PER_UNIT[workload]
     _, built_in, worker = peer.server_pids()
     pid = built_in if workload.startswith("dns") else worker
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(1) as background:
         raw = Path(directory, "raw")
         started, before = time.monotonic(), peer.cpu_s()
         measured = measure(peer, seconds)  # without py-spy, which would add to the CPU time
         cpu_s, elapsed = peer.cpu_s() - before, time.monotonic() - started
-        spy = _start_spy(pid, raw, seconds)
+        sampling = background.submit(_sample, pid, raw, seconds)
         measure(peer, seconds)
-        _, errors = spy.communicate(timeout=30)
-        if spy.returncode:
-            raise SystemExit(f"bench.profile: py-spy could not sample the server:\n{errors.strip()}")
+        sampling.result()
         found = shares(raw.read_text().splitlines())
     figure = measured[workload] if isinstance(measured, Mapping) else measured
     assert figure is not None  # juneau supports every workload
     return Profile(workload, unit, cpu_s * 1e6 / (per_second(figure) * min(seconds, elapsed)), found)
 
 
-def _start_spy(pid: int, raw: Path, seconds: float) -> subprocess.Popen[str]:
+def _sample(pid: int, raw: Path, seconds: float) -> None:
     spy = str(Path(sys.executable).with_name("py-spy"))
     command = [spy, "record", "-p", str(pid), "-r", str(RATE), "-n", "-f", "raw", "-o", str(raw)]
-    command += ["-d", str(max(1, round(seconds)))]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    run(*command, "-d", str(max(1, round(seconds))), timeout=seconds + 30)
 
 
 def table(profiles: Iterable[Profile]) -> str:
@@ -130,8 +127,11 @@ def main(names: list[str]) -> None:
     for name in names:
         if name not in _PER_UNIT:
             raise SystemExit(f"bench.profile: no workload {name!r} (available: {', '.join(_PER_UNIT)})")
-    with juneau(Settings()) as peer:
-        print(table(profile(peer, name, SECONDS) for name in names or _PER_UNIT))
+    try:
+        with juneau(Settings()) as peer:
+            print(table(profile(peer, name, SECONDS) for name in names or _PER_UNIT))
+    except BenchError as error:
+        raise SystemExit(f"bench.profile: {error}") from None
 
 
 if __name__ == "__main__":
