@@ -4,6 +4,10 @@ Each callback of a VPC runs through the VPC's account, which times it. Once the 
 is over: its further callbacks wait for a later iteration of the loop. They keep their order, so no EOF or
 error of the stack overtakes a task that earlier data has woken.
 
+A kernel socket is read whether or not its VPC's turn is over. asyncio runs what the socket's callback has
+scheduled before it reads that socket again, and libraries get their back pressure from that. So such a
+callback runs *out of turn*: it never waits.
+
 One callback cannot be interrupted. So a Protocol or a stream's `read` gets a limited number of bytes at once
 (`Portions`), and code that can go on for long without waiting yields when `is_turn_over`.
 
@@ -28,6 +32,10 @@ MAX_DEBT_TURNS: Final = 8
 """A VPC that has exceeded its turn skips turns until it has made up for that, but at most this many. Those
 iterations of the loop let another VPC finish a whole request.
 """
+LONG_BACKLOG: Final = 1_024
+"""The number of waiting callbacks above which a VPC's kernel sockets can no longer add to them. A socket may
+start a task for each message, and nothing else would slow it down if those tasks' later steps only waited.
+"""
 MIN_PORTION: Final = 13 * 1024
 """Up to this many bytes are never split, because careless handlers take one read for one message. A Pod's
 kernel first sends ten segments of about 1,400 bytes, so it may split a longer message itself.
@@ -51,6 +59,13 @@ async def yield_if_turn_is_over() -> None:
         await asyncio.sleep(0)
 
 
+class RunningAccounts:
+    """How many accounts of one loop are running a callback. One may call the code of another."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+
 class CpuAccount:
     def __init__(
         self,
@@ -58,6 +73,7 @@ class CpuAccount:
         call_soon: Callable[..., Any],
         clock: Callable[[], float],
         context: Context,
+        running: RunningAccounts | None = None,
     ) -> None:
         """`call_soon` is the method of `loop` that bypasses all accounts, and `clock` returns seconds. The
         stack's events are handled with the variables of `context`.
@@ -77,7 +93,10 @@ class CpuAccount:
         self._turn_s = TURN_S
         self._spent_s = 0.0  # in this turn, without the running callback
         self._is_running = False
+        self._running = running or RunningAccounts()
         self._began_at = 0.0  # when the running callback began
+        self._has_run_out_of_turn = False  # since the last turn began
+        self._backlog = 0  # the number of callbacks that the last turn has left waiting
 
     def add_to(self, context: Context) -> Context:
         """Return a copy of `context` whose tasks and callbacks belong to this account."""
@@ -95,12 +114,27 @@ class CpuAccount:
             return callback(*args)
 
         self._is_running = True
+        self._running.count += 1
         self._began_at = self._clock()
         try:
             return callback(*args)
         finally:
+            del callback, args  # see `Call`
             self._is_running = False
+            self._running.count -= 1
             self.charge(self._clock() - self._began_at)
+
+    def run_out_of_turn(self, call: Call) -> None:
+        """Run `call` although the turn is over. Its time adds no debt, because a busy socket would otherwise
+        keep the VPC's waiting callbacks and timers from ever running.
+        """
+        spent_s = self._spent_s
+        self._has_run_out_of_turn = True
+        try:
+            self.run(call.callback, call.args)
+        finally:
+            del call  # see `Call`
+            self._spent_s = spent_s
 
     def charge(self, seconds: float) -> None:
         self.busy_s += seconds
@@ -117,10 +151,18 @@ class CpuAccount:
 
     def _begin_turn(self) -> None:
         self._spent_s = min(self._spent_s, MAX_DEBT_TURNS * self._turn_s) - self._turn_s
+        waiting = self.waiting
+
+        # A long backlog must not grow with each read of a socket. So the turn is prolonged, which delays the
+        # next read as on an ordinary loop.
+        excess = len(waiting) - max(self._backlog, LONG_BACKLOG) if self._has_run_out_of_turn else 0
+        self._has_run_out_of_turn = False
         try:
-            while self.waiting and self._spent_s < self._turn_s:
-                self.waiting.popleft().resume(self._loop)
+            while waiting and (self._spent_s < self._turn_s or excess > 0):
+                excess -= 1
+                waiting.popleft().resume(self._loop)
         finally:  # a callback may raise SystemExit
+            self._backlog = len(waiting)
             self.must_wait = bool(self.waiting) or self._spent_s >= self._turn_s
             if self.must_wait:
                 self.call_soon_uncharged(self._begin_turn)
@@ -151,9 +193,13 @@ class Portions:
 
 
 class Call:
-    """A callback of an account. The loop calls this object in place of the callback."""
+    """A callback of an account. The loop calls this object in place of the callback.
 
-    __slots__ = ("account", "args", "callback", "context", "handle")
+    If the callback is a step of a task that fails, the task's traceback keeps the frames that have called it.
+    These frames must not refer to the task afterwards, because asyncio logs its error only when it is freed.
+    """
+
+    __slots__ = ("account", "args", "callback", "context", "handle", "may_wait")
 
     def __init__(
         self,
@@ -161,8 +207,10 @@ class Call:
         callback: Callable[..., object],
         args: tuple[Any, ...],
         context: Context | None,
+        may_wait: bool = True,
     ) -> None:
         self.account = account
+        self.may_wait = may_wait
         self.callback = callback
         self.args = args
         self.context = context  # None stands for the context in which this object is called
@@ -173,13 +221,19 @@ class Call:
         return repr(self.callback)  # for the loop's message about an exception
 
     def __call__(self) -> None:
-        if self.account.must_wait:
+        account = self.account
+        if account.must_wait and self.may_wait:
             if self.context is None:
                 self.context = copy_context()
-            self.account.waiting.append(self)
+            account.waiting.append(self)
+            return
+
+        self.handle = None  # it refers to this object
+        if account.must_wait:
+            account.run_out_of_turn(self)
         else:
-            self.handle = None  # it refers to this object
-            self.account.run(self.callback, self.args)
+            account.run(self.callback, self.args)
+        del self
 
     def resume(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the callback after it has waited, as the loop would."""
@@ -187,6 +241,7 @@ class Call:
         self.handle = None
         if handle is not None and handle.cancelled():
             return
+        del handle
 
         assert self.context is not None
         try:
@@ -196,3 +251,4 @@ class Call:
         except BaseException as error:  # noqa: BLE001 (whatever the application raises)
             report = {"message": f"Exception in callback {self!r}", "exception": error}
             self.context.copy().run(loop.call_exception_handler, report)
+        del self

@@ -5,27 +5,28 @@ with `loop.call_soon`, so this covers every library.
 
 **After a delay, what has arrived is delivered before timers run.** Suppose that the process was blocked or
 paused for seconds. The loop would then read one batch of packets, and run its overdue timers. These would
-close connections as idle whose requests still wait in the link. So timers are held until the link is read.
+close connections as idle whose requests still wait in the link. So the first overdue timer reads what the
+link has queued, and timers then run behind the deliveries, and behind the tasks that these wake.
 """
 
 from __future__ import annotations
 
 import time
-from collections import deque
+from asyncio import current_task
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final
 
-from juneau.netstack.aio.cpu_account import ACCOUNT, Call, CpuAccount
+from juneau.netstack.aio.cpu_account import ACCOUNT, Call, CpuAccount, RunningAccounts
 
 DELAY_S: Final = 0.1
-"""A timer that fires later than this shows a delay. VPCs that merely take their turns cause none. A worker's
-heartbeat is a timer of 0.25 s, so any delay above 0.35 s is noticed.
+"""A timer that fires later than this shows a delay. A worker's heartbeat is a timer of 0.25 s, so any delay
+above 0.35 s is noticed.
 """
-MAX_HELD_ITERATIONS: Final = 160
-"""The most iterations of the loop for which a timer is held, so that a flood cannot stop the timers. They
-suffice to read a full queue of the TAP: 2,500 frames, in batches of at least 16.
+MAX_CATCH_UP_S: Final = 1.0
+"""The most seconds for which the link is read after a delay. It also gets at most half as long as the delay,
+because with very many busy VPCs, each iteration of the loop is a delay.
 """
 
 # Compiled code would look these methods up for each callback, which takes longer than calling them.
@@ -37,14 +38,16 @@ class SharedLoop:
     def __init__(self, loop: Any, clock: Callable[[], float] = time.perf_counter) -> None:
         """Replace the methods of `loop`, for as long as it exists. Accounts measure with `clock`."""
         self.loop = loop
-        self.unfinished_reads: Callable[[], int] = lambda: 0
-        """Returns how many reads of the link have ended although further packets may have been waiting."""
+        self.read_queued: Callable[[float], None] = lambda seconds: None
+        """Passes the packets that wait in the link to the stacks, for at most that many seconds."""
         self._clock = clock
         self._context = copy_context()
+        self._running = RunningAccounts()
 
-        self._held: deque[tuple[int, _Timer]] = deque()  # each with the iteration in which its wait began
-        self._iteration = 0  # it counts only while timers are held
-        self._unfinished_reads_before = 0
+        self._caught_up_at = 0.0  # when `read_queued` last returned
+        self._held: list[_Timer] = []  # these wait until the loop has polled the kernel's sockets
+        self._released: dict[CpuAccount | None, int] = {}
+        """For each account, the number of timers that are no longer held, but have not run yet."""
 
         self._call_soon = loop.call_soon
         self._call_soon_threadsafe = loop.call_soon_threadsafe
@@ -56,13 +59,27 @@ class SharedLoop:
         loop.call_at = self.call_at
 
     def new_account(self) -> CpuAccount:
-        return CpuAccount(self.loop, self._call_soon, self._clock, self._context)
+        return CpuAccount(self.loop, self._call_soon, self._clock, self._context, self._running)
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        return _schedule(self._call_soon, callback, args, context)
+        account = _account_for(callback, context)
+        if account is None:
+            return self._call_soon(callback, *args, context=context)
+
+        # A caller that runs neither through an account nor in a task may be a kernel socket's callback.
+        may_wait = self._running.count > 0 or current_task(self.loop) is not None
+        call = Call(account, callback, args, context, may_wait)
+        call.handle = handle = self._call_soon(call, context=context)
+        return handle
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        return _schedule(self._call_soon_threadsafe, callback, args, context)
+        account = _account_for(callback, context)
+        if account is None:
+            return self._call_soon_threadsafe(callback, *args, context=context)
+
+        call = Call(account, callback, args, context)
+        call.handle = handle = self._call_soon_threadsafe(call, context=context)
+        return handle
 
     # Timers. The loop's own methods call each other, so a callback may be a `_Timer` already.
 
@@ -82,41 +99,61 @@ class SharedLoop:
 
     def on_due(self, timer: _Timer) -> None:
         """Run a timer that has fired, or hold it. One that is on time waits only for earlier ones."""
-        is_late = self.loop.time() - timer.due_at > DELAY_S
+        late_s = self.loop.time() - max(timer.due_at, self._caught_up_at)
+        if late_s > DELAY_S:
+            self._context.copy().run(self.read_queued, min(late_s / 2, MAX_CATCH_UP_S))
+            self._caught_up_at = self.loop.time()
+        elif not self._held:
+            if self._released and _running_account() in self._released:
+                self._release(timer)
+            else:
+                _call_through_account(partial(_run_unless_cancelled, timer), timer.context)
+            return
+
+        # Only between two iterations has the loop certainly polled its sockets.
         if not self._held:
-            if not is_late:
-                timer.run()
-                return
-            self._call_soon(self._release_timers, context=self._context.copy())
+            self._call_soon(self._call_soon, self._release_held, context=self._context.copy())
         if timer.context is None:
             timer.context = copy_context()
-        self._held.append((self._iteration if is_late else self._held[-1][0], timer))
+        self._held.append(timer)
 
-    def _release_timers(self) -> None:
-        """Release the timers that have waited for the link. This runs once in each iteration of the loop."""
-        self._iteration += 1
-        unfinished_reads = self.unfinished_reads()
-        is_link_read = unfinished_reads == self._unfinished_reads_before
-        self._unfinished_reads_before = unfinished_reads
+    def _release_held(self) -> None:
+        held = self._held
+        self._held = []
+        for timer in held:
+            assert timer.context is not None
+            timer.context.run(self._release, timer)
 
-        # Only between two calls of this method has the loop certainly polled the link.
-        iterations_to_hold = 2 if is_link_read else MAX_HELD_ITERATIONS
-        while self._held and self._iteration - self._held[0][0] >= iterations_to_hold:
-            # This step waits behind the VPC's deliveries, and the next behind the tasks that they wake.
-            timer = self._held.popleft()[1]
-            self.call_soon(timer.run_soon, context=timer.context)
-        if self._held:
-            self._call_soon(self._release_timers)
+    def _release(self, timer: _Timer) -> None:
+        """Run a timer in two steps. The first waits behind its VPC's deliveries, and the second behind the
+        tasks that they wake. The caller has entered the timer's context.
+        """
+        account = _running_account()
+        self._released[account] = self._released.get(account, 0) + 1
+        second_step = partial(self._run_released, account, timer)
+        _call_through_account(partial(self.call_soon, second_step, context=timer.context), timer.context)
+
+    def _run_released(self, account: CpuAccount | None, timer: _Timer) -> None:
+        self._released[account] -= 1
+        if not self._released[account]:
+            del self._released[account]
+        _run_unless_cancelled(timer)
 
 
-def _schedule(call_soon: Any, callback: Any, args: tuple[Any, ...], context: Context | None) -> Any:
+def _account_for(callback: object, context: Context | None) -> CpuAccount | None:
+    if isinstance(callback, _Timer):  # uvloop passes one without a delay to `call_soon`
+        return None
     # uvicorn may start a request's task in an empty context, which then counts as the caller's.
-    account = _get_from_context(context, ACCOUNT) if context else _running_account()
-    if account is None or isinstance(callback, _Timer):
-        return call_soon(callback, *args, context=context)
-    call = Call(account, callback, args, context)
-    call.handle = handle = call_soon(call, context=context)
-    return handle
+    return _get_from_context(context, ACCOUNT) if context else _running_account()
+
+
+def _call_through_account(callback: Callable[[], object], context: Context | None) -> None:
+    """Call `callback` now, or in its account's next turn. The caller has entered `context`."""
+    account = _running_account()
+    if account is None:
+        callback()
+    else:
+        Call(account, callback, (), context)()
 
 
 class _Timer:
@@ -139,17 +176,6 @@ class _Timer:
 
     def __call__(self) -> None:
         self.shared.on_due(self)
-
-    def run_soon(self) -> None:
-        self.shared.call_soon(partial(_run_unless_cancelled, self), context=self.context)
-
-    def run(self) -> None:
-        """Run the callback through its account. The loop has entered its context."""
-        account = _running_account()
-        if account is None:
-            _run_unless_cancelled(self)
-        else:
-            Call(account, partial(_run_unless_cancelled, self), (), self.context)()
 
 
 def _run_unless_cancelled(timer: _Timer) -> None:

@@ -15,13 +15,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final
 
 from juneau.base.backoff import Backoff
 from juneau.netstack.aio.io_scheduler import PAUSE, QUIET_STEPS, monotonic_us
-from juneau.netstack.types import Micros
+from juneau.netstack.types import SECOND, Micros
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.types import PlaneError, PlaneSettings
@@ -60,6 +60,7 @@ class TapReader:
         self._counters = counters
         self._on_reopened = on_reopened
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._reads: list[Callable[[], bytes | None]] = []  # one for each queue, while the TAP is being read
         self._retry: asyncio.TimerHandle | None = None  # the next attempt to reopen a failed TAP
         self._retry_s = _RETRIES.first_s
 
@@ -90,23 +91,48 @@ class TapReader:
     def _add_readers(self, loop: asyncio.AbstractEventLoop) -> None:
         for fd, read in self.tap.reads():
             loop.add_reader(fd, self._on_readable, read)
+            self._reads.append(read)
 
     def _remove_readers(self, loop: asyncio.AbstractEventLoop) -> None:
         for fd in self.tap.fds:
             loop.remove_reader(fd)
+        self._reads = []
 
-    def _on_readable(self, read: Callable[[], bytes | None]) -> None:
-        """Deliver the frames of one queue of the TAP, and start busy polling if traffic is dense."""
+    def read_queued(self, limit_s: float) -> None:
+        """Deliver the frames that wait in the TAP now, one batch of each queue after the other, for at most
+        about `limit_s` seconds.
+
+        The kernel does not tell how many frames a queue has. But they are all read once the queue was found
+        empty, or has given as many frames as it can hold. So later frames cannot keep a queue in this loop.
+        """
+        dispatcher = self._dispatcher
+        deadline = monotonic_us() + int(limit_s * SECOND)
+        queues = deque((read, self._settings.tap_queue_frames) for read in self._reads)
+        while queues and self._reads and monotonic_us() < deadline:
+            read, frames_left = queues.popleft()
+            unfinished_reads = dispatcher.unfinished_reads
+            frames_left -= self._read_frames(read, is_alone=False)
+            if frames_left > 0 and dispatcher.unfinished_reads != unfinished_reads:
+                queues.append((read, frames_left))
+
+    def _read_frames(self, read: Callable[[], bytes | None], *, is_alone: bool) -> int:
+        """Deliver one batch of a queue, or only one frame. Return the number of frames."""
         try:
-            if self._polls_since_batch > 1:  # the last poll found nothing, so this frame is probably alone
+            if is_alone:
                 frames_read = self._dispatcher.read_one(read)
             else:
                 frames_read = self._dispatcher.read_batch(read, self._settings.frame_budget)
         except OSError as err:
             self._on_broken(err)
-            return
+            return 0
         self._counters["rx.frames"] += frames_read
         self._counters["rx.batches"] += 1
+        return frames_read
+
+    def _on_readable(self, read: Callable[[], bytes | None]) -> None:
+        """Deliver the frames of one queue of the TAP, and start busy polling if traffic is dense."""
+        # If the last poll has found nothing, this frame is probably alone.
+        self._read_frames(read, is_alone=self._polls_since_batch > 1)
 
         # The first few batches after an idle time never start polling. They may be a single request, whose
         # packets are close together although nothing follows.

@@ -3,14 +3,17 @@
 import asyncio
 import contextvars
 import gc
+import socket
 import threading
 import weakref
+from functools import partial
+from itertools import pairwise
 
 import pytest
 import uvloop
 
-from juneau.netstack.aio.cpu_account import ACCOUNT
-from juneau.netstack.aio.shared_loop import MAX_HELD_ITERATIONS, SharedLoop
+from juneau.netstack.aio.cpu_account import ACCOUNT, LONG_BACKLOG
+from juneau.netstack.aio.shared_loop import SharedLoop
 
 NAME = contextvars.ContextVar("name", default="")
 
@@ -30,6 +33,10 @@ class Worker:
 
     def work(self, seconds):
         self.now_s += seconds
+
+    def as_vpc(self, function, *args, **options):
+        """Call it through the account. What other code schedules outside a task does not wait for a turn."""
+        return self.account.run(partial(function, *args, **options), ())
 
     def use_up_turns(self):
         self.loop.call_soon(self.work, 1, context=self.vpc)
@@ -80,7 +87,7 @@ each_way = pytest.mark.parametrize("schedule", WAYS.values(), ids=WAYS)
 @each_way
 def test_another_vpc_runs_while_a_callback_waits(worker, schedule):
     worker.use_up_turns()
-    schedule(worker.loop, worker.events.append, "busy", context=worker.vpc)
+    worker.as_vpc(schedule, worker.loop, worker.events.append, "busy", context=worker.vpc)
     schedule(worker.loop, worker.events.append, "other", context=worker.shared.new_account().context)
     assert worker.run_until("busy") in range(8, 12)  # its debt is limited to eight turns
     assert worker.events == ["other", "busy"]
@@ -96,7 +103,7 @@ def test_callbacks_keep_their_order_and_their_context_while_they_wait(worker):
             NAME.set(str(number))
             worker.loop.call_soon(note, number)
 
-    worker.vpc.copy().run(schedule_all)
+    worker.as_vpc(worker.vpc.copy().run, schedule_all)
     worker.run_until((19, "19"))
     assert worker.events == [(number, str(number)) for number in range(20)]
     assert worker.account.busy_s == pytest.approx(20 * 0.0015)
@@ -124,7 +131,7 @@ def test_a_waiting_callback_can_be_cancelled(worker, schedule):
         handle.cancel()
 
     worker.use_up_turns()
-    handle = schedule(worker.loop, worker.events.append, "cancelled", context=worker.vpc)
+    handle = worker.as_vpc(schedule, worker.loop, worker.events.append, "cancelled", context=worker.vpc)
     worker.loop.call_soon(worker.loop.call_soon, cancel)
     worker.loop.call_later(0.01, worker.events.append, "end", context=worker.vpc)
     worker.run_until("end")
@@ -140,7 +147,7 @@ def test_an_exception_reaches_the_loops_handler_and_stops_no_other_callback(work
 
     if must_wait:
         worker.use_up_turns()
-    schedule(worker.loop, divide, context=worker.vpc)
+    worker.as_vpc(schedule, worker.loop, divide, context=worker.vpc)
     worker.loop.call_later(0.002, worker.events.append, "end", context=worker.vpc)
     worker.run_until("end")
     report, _ = worker.errors.pop()
@@ -153,8 +160,8 @@ def test_the_other_callbacks_run_after_one_has_raised_system_exit(worker):
         raise SystemExit
 
     worker.use_up_turns()
-    worker.loop.call_soon(leave, context=worker.vpc)
-    worker.loop.call_soon(worker.events.append, "end", context=worker.vpc)
+    worker.as_vpc(worker.loop.call_soon, leave, context=worker.vpc)
+    worker.as_vpc(worker.loop.call_soon, worker.events.append, "end", context=worker.vpc)
     with pytest.raises(SystemExit):
         worker.loop.run_forever()
     worker.run_until("end")
@@ -188,79 +195,210 @@ def test_a_task_in_an_empty_context_begins_in_its_creators_turn(worker):
     assert worker.account.busy_s == 0.001
 
 
+@pytest.mark.parametrize("way", ["in its turn", "after a wait", "out of turn"])
+def test_a_failed_task_is_logged_without_a_garbage_collection(worker, way):
+    """Up to Python 3.13.5, a traceback keeps the frames that have called the task's step."""
+
+    async def fail():
+        await wake_up
+        raise ValueError
+
+    async def start():
+        worker.loop.create_task(fail(), context=worker.vpc.copy())
+        await asyncio.sleep(0)
+        if way != "in its turn":
+            worker.account.charge(1)
+        if way == "out of turn":
+            worker.loop.call_soon(wake_up.set_result, None)
+        else:
+            wake_up.set_result(None)
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    wake_up = worker.loop.create_future()
+    gc.disable()
+    try:
+        worker.loop.run_until_complete(start())
+    finally:
+        gc.enable()
+    report, _ = worker.errors.pop()
+    assert report["message"] == "Task exception was never retrieved"
+
+
+# Kernel sockets
+
+
+@pytest.fixture
+def readable():
+    """A socket that the loop finds readable in each iteration."""
+    near, far = socket.socketpair()
+    with near, far:
+        far.send(b"x")
+        yield near
+
+
+def test_a_task_that_a_socket_has_woken_runs_before_the_socket_is_read_again(worker, readable):
+    async def wait_until_readable():
+        ready = worker.loop.create_future()
+        worker.loop.add_reader(readable, ready.set_result, None)  # a second call would raise
+        worker.work(1)
+        await ready
+        worker.loop.remove_reader(readable)
+        worker.events.append("end")
+
+    task = worker.loop.create_task(wait_until_readable(), context=worker.vpc.copy())
+    assert worker.run_until("end") <= 3
+    assert task.done()
+
+
+def test_a_task_that_another_task_has_woken_waits_for_its_turn(worker):
+    async def subscriber():
+        worker.work(1)
+        await message
+        worker.events.append("end")
+
+    async def publisher():  # as a task of a `@shared` method, it belongs to no VPC
+        message.set_result(None)
+
+    message = worker.loop.create_future()
+    tasks = worker.loop.create_task(subscriber(), context=worker.vpc), worker.loop.create_task(publisher())
+    assert worker.run_until("end") >= 8
+    assert all(task.done() for task in tasks)
+
+
+def test_a_busy_socket_does_not_starve_the_other_callbacks_of_its_vpc(worker, readable):
+    async def request():
+        worker.loop.add_reader(readable, worker.loop.call_soon, worker.work, 0.03)
+        for _ in range(5):
+            worker.work(0.002)
+            await asyncio.sleep(0)
+        worker.loop.remove_reader(readable)
+
+    task = worker.loop.create_task(request(), context=worker.vpc.copy())
+    worker.loop.run_until_complete(asyncio.wait_for(task, 30))
+    assert worker.account.busy_s < 50 * 0.03  # each step has waited for less than ten reads
+
+
+@pytest.mark.parametrize("steps", [1, 5])
+def test_tasks_that_a_socket_starts_do_not_pile_up(worker, readable, steps):
+    """An ordinary loop has 100 tasks for each step, because it runs a step of each before the next read."""
+
+    async def handle(number):
+        for _ in range(steps):
+            await asyncio.sleep(0)
+            worker.work(0.001)
+        worker.events.append(number)
+
+    def read():
+        for _ in range(100):
+            tasks.append(worker.loop.create_task(handle(len(tasks))))
+        unfinished.append(len(tasks) - len(worker.events))
+        if len(tasks) == 6_000:
+            worker.loop.remove_reader(readable)
+
+    tasks, unfinished = [], []
+    worker.vpc.copy().run(worker.loop.add_reader, readable, read)
+    worker.run_until(5_999)
+    assert worker.events == list(range(6_000))
+    assert max(unfinished) < 3 * LONG_BACKLOG  # the backlog, and the steps that the last turn has scheduled
+
+
+def test_a_long_backlog_from_pods_does_not_prolong_a_turn(worker):
+    def note_progress():
+        progress.append(worker.now_s)
+        worker.loop.call_soon(note_progress)
+
+    progress = []
+    for _ in range(2 * LONG_BACKLOG):
+        worker.account.call_soon(worker.work, 0.001)
+    worker.account.call_soon(worker.events.append, "end")
+    note_progress()
+    worker.run_until("end")
+    assert max(after - before for before, after in pairwise(progress)) < 0.005
+
+
 # Timers after a delay
 
 
-class Link:
-    """It has one batch of packets for each iteration of the loop."""
-
-    def __init__(self, worker, batches, on_batch=lambda: None):
-        self.batches_read = 0
-        self._worker, self._batches, self._on_batch = worker, batches, on_batch
-        worker.shared.unfinished_reads = lambda: min(self.batches_read, batches - 1)
-        worker.loop.call_soon(self._read)
-
-    def _read(self):
-        self.batches_read += 1
-        self._on_batch()
-        if self.batches_read < self._batches:
-            self._worker.loop.call_soon(self._read)
-
-
-def note_batches_at_timer(worker, link, **options):
-    """Set a timer that is due at once. Unlike one with a delay of 0, it is a real timer on uvloop too."""
-    handle = worker.loop.call_later(
-        0.001, lambda: worker.events.extend([link.batches_read, "end"]), **options
-    )
+def set_overdue_timers(worker, *callbacks, **options):
+    """Unlike a timer with a delay of 0, these are real timers on uvloop too."""
+    timers = [
+        worker.loop.call_later(0.001 * number, callback, **options)
+        for number, callback in enumerate(callbacks, start=1)
+    ]
     threading.Event().wait(0.005)
-    return handle
+    worker.delay()
+    return timers
 
 
 @pytest.mark.parametrize("is_of_vpc", [False, True])
-def test_an_overdue_timer_waits_until_the_link_is_read(worker, is_of_vpc):
-    note_batches_at_timer(worker, Link(worker, 40), context=worker.vpc if is_of_vpc else None)
-    worker.delay()
+def test_the_link_is_read_once_before_all_overdue_timers(worker, is_of_vpc):
+    worker.shared.read_queued = lambda limit_s: worker.events.append((limit_s, ACCOUNT.get()))
+    callbacks = [partial(worker.events.append, each) for each in ("first", "end")]
+    set_overdue_timers(worker, *callbacks, context=worker.vpc if is_of_vpc else None)
+    assert worker.run_until("end") <= 5
+    assert worker.events == [(1.0, None), "first", "end"]
+
+
+def test_after_a_short_delay_the_link_is_read_for_half_as_long(worker):
+    now = worker.loop.time()
+    worker.loop.time = lambda: now
+    worker.shared.read_queued = worker.events.append
+    worker.loop.call_at(now, worker.events.append, "end")
+    worker.loop.time = lambda: now + 0.3
     worker.run_until("end")
-    assert worker.events == [40, "end"]
-
-
-def test_a_flood_does_not_keep_a_timer_from_running(worker):
-    note_batches_at_timer(worker, Link(worker, 10**9))
-    worker.delay()
-    worker.run_until("end")
-    assert worker.events[0] in range(MAX_HELD_ITERATIONS, MAX_HELD_ITERATIONS + 6)
-
-
-def test_in_a_flood_later_timers_wait_no_longer_than_the_overdue_one(worker):
-    def set_timer():
-        if link.batches_read == 100:
-            worker.loop.call_later(0, lambda: worker.events.extend([link.batches_read, "later"]))
-
-    link = Link(worker, 10**9, set_timer)
-    note_batches_at_timer(worker, link)
-    worker.delay()
-    worker.run_until("later")
-    overdue, _, later, _ = worker.events
-    assert later == overdue
+    assert worker.events == [pytest.approx(0.15), "end"]
 
 
 def test_a_timer_that_is_on_time_does_not_wait_for_the_link(worker):
-    link = Link(worker, 10**9)
     now = worker.loop.time()
-    worker.loop.call_at(now, lambda: worker.events.extend([link.batches_read, "end"]))
     worker.loop.time = lambda: now
-    worker.run_until("end")
-    assert worker.events == [1, "end"]
+    worker.shared.read_queued = worker.events.append
+    worker.loop.call_at(now, worker.events.append, "end")
+    assert worker.run_until("end") <= 1
+    assert worker.events == ["end"]
 
 
-def test_timers_keep_their_order_and_can_be_cancelled_while_they_are_held(worker):
-    timers = [worker.loop.call_later(0.001 * each, worker.events.append, each) for each in (1, 2, 3)]
-    threading.Event().wait(0.005)
-    worker.delay()
-    link = Link(worker, 40, lambda: link.batches_read == 20 and timers[1].cancel())
-    worker.loop.call_soon(worker.loop.call_later, 0, worker.events.append, "on time")
+@pytest.mark.parametrize("iterations_later", range(14))
+@pytest.mark.parametrize("must_wait", [False, True])
+def test_timers_keep_their_order_and_can_be_cancelled_while_they_are_held(
+    worker, must_wait, iterations_later
+):
+    async def set_timer_later():
+        for _ in range(iterations_later):
+            await asyncio.sleep(0)
+        worker.loop.call_later(0, worker.events.append, "on time", context=worker.vpc)
+
+    def read_queued(_):
+        timers[1].cancel()
+        tasks.append(worker.loop.create_task(set_timer_later()))
+
+    tasks = []
+    worker.shared.read_queued = read_queued
+    callbacks = [partial(worker.events.append, each) for each in (1, 2, 3)]
+    timers = set_overdue_timers(worker, *callbacks, context=worker.vpc)
+    if must_wait:
+        worker.use_up_turns()
     worker.run_until("on time")
     assert worker.events == [1, 3, "on time"]
+
+
+def test_no_timeout_ends_a_read_of_a_kernel_socket_whose_data_has_arrived_during_the_delay(worker):
+    async def read():
+        reader, writer = await asyncio.open_connection(sock=near)
+        now = worker.loop.time()
+        worker.loop.time = lambda: now
+        worker.shared.read_queued = lambda _: far.send(b"x")  # the loop has not polled since
+        try:
+            async with asyncio.timeout(0.001):
+                worker.delay()
+                return await reader.read(1)
+        finally:
+            writer.close()
+
+    near, far = socket.socketpair()
+    with far:
+        assert worker.loop.run_until_complete(worker.loop.create_task(read(), context=worker.vpc)) == b"x"
 
 
 def test_no_timeout_ends_a_read_whose_data_has_arrived_during_the_delay(worker):
@@ -274,14 +412,14 @@ def test_no_timeout_ends_a_read_whose_data_has_arrived_during_the_delay(worker):
         worker.work(0.001)
         data.set_result(ACCOUNT.get())
 
-    def read_batch():
-        for _ in range(10):
+    def read_queued(_):
+        while unread:
             worker.account.call_soon(worker.vpc.run, deliver, unread.pop())
 
     def block():
         threading.Event().wait(0.005)
         worker.delay()
-        Link(worker, 5, read_batch)
+        worker.shared.read_queued = read_queued
 
     now = worker.loop.time()
     worker.loop.time = lambda: now  # or a deadline could pass before `timeout` has set its timer

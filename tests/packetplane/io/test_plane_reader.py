@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
+from itertools import chain, repeat
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ from juneau.netstack.aio.io_scheduler import QUIET_STEPS
 from juneau.packetplane.io import reader as module
 from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.types import PlaneSettings
+from tests.packetplane.io import dispatcher_rig
 
 BUSY_POLL_US = 50
 
@@ -144,3 +147,59 @@ def test_a_frame_that_polling_finds_is_read_alone(rig: Rig, iterations: int, exp
     rig.frame(after_us=1)
     rig.frame(after_us=1)
     assert rig.reads_made[-2:] == [expected, "batch"]
+
+
+# After a delay
+
+
+class QueuesRig:
+    """A reader with a real dispatcher. Each queue is an iterator of frames, and a read takes 10 µs."""
+
+    def __init__(self, monkeypatch, *queues):
+        self.now = 0
+        self.queues = queues
+        self.plane = dispatcher_rig.Rig()
+        monkeypatch.setattr(module, "monotonic_us", lambda: self.now)
+        self.reader = TapReader(self, self.plane.dispatcher, PlaneSettings(), Counter(), lambda _: None)
+
+    def reads(self):
+        return [(fd, partial(self._read, queue)) for fd, queue in enumerate(self.queues)]
+
+    def _read(self, queue):
+        self.now += 10
+        return next(queue, None)
+
+    def add_reader(self, *_): ...
+
+    def frames_after_a_delay(self, limit_s):
+        self.reader.start(self)
+        self.reader.read_queued(limit_s)
+        return [len(stack.got) for stack in self.plane.stacks.values()]
+
+
+FIRST, SECOND = dispatcher_rig.frame(dispatcher_rig.ONE, 5), dispatcher_rig.frame(dispatcher_rig.OTHER, 6)
+
+
+@pytest.mark.interpreted
+def test_frames_that_arrive_after_a_queue_was_empty_are_not_waited_for(monkeypatch):
+    rig = QueuesRig(monkeypatch, iter([FIRST] * 1_000), chain([SECOND] * 3, [None], repeat(SECOND)))
+    assert rig.frames_after_a_delay(limit_s=1) == [1_000, 3]
+
+
+@pytest.mark.interpreted
+def test_a_flooded_queue_is_read_only_for_as_many_frames_as_it_holds(monkeypatch):
+    rig = QueuesRig(monkeypatch, repeat(FIRST), iter([SECOND] * 2_500))
+    assert rig.frames_after_a_delay(limit_s=1) == [2_560, 2_500]  # 40 whole batches of 64 frames
+
+
+@pytest.mark.interpreted
+def test_the_queues_share_the_time_limit(monkeypatch):
+    rig = QueuesRig(monkeypatch, repeat(FIRST), iter([SECOND] * 100))
+    assert rig.frames_after_a_delay(limit_s=0.005) == [448, 100]  # the seventh batch ends after 5.5 ms
+
+
+@pytest.mark.interpreted
+def test_a_tap_that_is_not_served_yet_is_not_read(monkeypatch):
+    rig = QueuesRig(monkeypatch, iter([FIRST]))
+    rig.reader.read_queued(1)
+    assert not rig.plane.stacks[1].got

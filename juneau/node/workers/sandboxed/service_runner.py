@@ -157,8 +157,8 @@ class ServiceRunner:
             quick_us=settings.quick_us,
             turn_us=settings.turn_us,
         )
-        shared_loop.unfinished_reads = lambda: self._dispatcher.unfinished_reads
         self._reader = WorkerTapReader(tap, self._dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
+        shared_loop.read_queued = self._reader.read_queued
 
         self.attach(channel)
 
