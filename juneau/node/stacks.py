@@ -17,6 +17,7 @@ from juneau.netstack.aio.io_scheduler import Contention
 from juneau.netstack.aio.shared_loop import SharedLoop
 from juneau.netstack.limits import MIB, Limits
 from juneau.netstack.stack import Stack
+from juneau.netstack.tcp.memory_budget import MemoryBudget
 from juneau.netstack.types import Link, Path, TxPacket
 from juneau.node.base.python_gc_tuning import ClosedConnections
 from juneau.packetplane import ReturnPath
@@ -32,6 +33,8 @@ _LIMITS: Final = Limits(
 the size of the BPF map of bound ports limits them instead. One client may fill 48 of the stack's 64 MiB of
 buffers, so a Pod whose connections stall leaves a quarter to others.
 """
+_BUDGET_DIVISOR: Final = 3
+"""The buffers of all stacks get the process's memory divided by this number."""
 
 
 class Stacks:
@@ -44,6 +47,7 @@ class Stacks:
         *,
         answers_everywhere: bool = False,
         shared_loop: SharedLoop | None = None,
+        memory_bytes: int = 1024 * MIB,
     ) -> None:
         """Start with no stacks: each VPC's TCP/IP stack is created at its first use.
 
@@ -52,7 +56,8 @@ class Stacks:
         connections that a stack opens.
 
         With `answers_everywhere`, the stacks reject (RST or ICMP) packets to addresses that no service has.
-        With `shared_loop`, the code of each VPC takes turns with that of the others.
+        With `shared_loop`, the code of each VPC takes turns with that of the others. `memory_bytes` is the
+        memory of the process, of which the stacks' buffers share a fixed part.
         """
         self.on_new: Callable[[AsyncStack], None] = lambda stack: None
         """A callback that gets each new stack."""
@@ -66,6 +71,7 @@ class Stacks:
         self.find: Callable[[int], AsyncStack | None] = self._stacks.get
         self._closed_connections = ClosedConnections(loop)
         self._contention = Contention()
+        self._budget = MemoryBudget(memory_bytes // _BUDGET_DIVISOR)
 
     def __iter__(self) -> Iterator[tuple[int, AsyncStack]]:
         """Yield VPC ids and stacks, sorted."""
@@ -83,7 +89,9 @@ class Stacks:
     def keep(self, vpc_ids: Collection[int]) -> None:
         """Close the stacks of all VPCs except those with these ids."""
         for vpc_id in self._stacks.keys() - vpc_ids:
-            self._stacks.pop(vpc_id).close()
+            stack = self._stacks.pop(vpc_id)
+            stack.close()
+            stack.stack.tcp.use_budget(MemoryBudget())  # its services may keep unread data for a while
             forced_collections.request()
 
     def path_removed(self, path: ReturnPath) -> None:
@@ -106,6 +114,7 @@ class Stacks:
             secret=secrets.token_bytes(_SECRET_BYTES),
         )
         stack.answers_everywhere = self._answers_everywhere
+        stack.tcp.use_budget(self._budget)
 
         async_stack = AsyncStack(
             stack,

@@ -28,6 +28,8 @@ from juneau.netstack.aio.delayed_reset import DelayedReset
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.io_scheduler import Scheduler
 from juneau.netstack.tcp import TcpConnection
+from juneau.netstack.tcp import send_quota
+from juneau.netstack.tcp.send_quota import WRITE_ALLOWANCE
 from juneau.netstack.types import SECOND, CloseReason, Misuse
 
 _log = logging.getLogger(__name__)
@@ -36,8 +38,15 @@ BytesLike: TypeAlias = bytes | bytearray | memoryview
 
 SND_LIMIT: Final = 1024 * 1024
 """The default number of bytes of a connection's send queue that stand for the kernel's send buffer. Only the
-rest counts as the transport's write buffer. If a transport keeps this default and the stack's buffers adapt,
-`TcpConnection.send_buffer` gives the size instead.
+rest counts as the transport's write buffer. The send buffer shrinks if memory is short. If a transport keeps
+this default, it can also grow: see `TcpConnection.send_buffer`.
+"""
+STALLED_READER_BYTES: Final = 128 * 1024
+"""What a protocol is assumed to hold while it leaves received data in the stack: a full StreamReader. That
+counts for the stack's memory budget.
+"""
+MAX_STALLED_WRITER_BYTES: Final = 1024 * 1024
+"""A paused writer is assumed to hold its next piece, of the size of the write buffer, but at most this much.
 """
 READ_CHUNK: Final = 256 * 1024
 """The most bytes that a protocol's `data_received` gets in one call by default, as in asyncio's transports.
@@ -73,11 +82,11 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 class ConnectionDataPump:
     __slots__ = (
         "_burst_began_at", "_burst_writes", "_context", "_delivered_portions", "_eof_received", "_in_context",
-        "_is_buffered_protocol", "_is_yielding", "_read_ahead_until", "_read_portions", "_read_scheduled",
-        "_scheduler", "_started", "_takes_views", "_transport", "_wakes_at_burst", "_wakes_at_delivery",
-        "_writes_since_read", "_yielding_readers", "closing", "conn", "eof_written", "high_water",
-        "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk",
-        "resets_on_close", "snd_limit",
+        "_is_buffered_protocol", "_is_reader_stalled", "_is_writer_stalled", "_is_yielding",
+        "_read_ahead_until", "_read_portions", "_read_scheduled", "_scheduler", "_started", "_takes_views",
+        "_tcp", "_transport", "_wakes_at_burst", "_wakes_at_delivery", "_writes_since_read",
+        "_yielding_readers", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
+        "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -96,6 +105,7 @@ class ConnectionDataPump:
         stack.
         """
         self._scheduler = scheduler
+        self._tcp = scheduler.stack.tcp
         self._context = None if context is None else context.copy()
         self._in_context = False  # a callback of the protocol is running in `_context`
         self.conn = conn
@@ -109,6 +119,7 @@ class ConnectionDataPump:
         self._read_ahead_until = 0  # until this time, a StreamReader may fetch data without waiting
         self._wakes_at_delivery = 0  # tells whether the loop has run since the last data or connection_made
         self._eof_received = False
+        self._is_reader_stalled = False  # reading is paused, and data waits
         self._delivered_portions: Portions | None = None  # most connections never need these two
         self._read_portions: Portions | None = None
         self._yielding_readers = 0  # the tasks between `begin_read_yield` and `end_read_yield`
@@ -124,6 +135,8 @@ class ConnectionDataPump:
         self._burst_writes = 0  # the number of writes in that iteration
         self._burst_began_at = 0
         self._is_yielding = False  # the protocol was paused only to let the event loop run
+        self._is_writer_stalled = False  # it was paused by a full write buffer
+        conn.allowed_end = conn.snd.queue.end + WRITE_ALLOWANCE
 
         # Ending
         self.closing = False
@@ -180,12 +193,27 @@ class ConnectionDataPump:
         """Leave received data in the stack, which closes the window once its receive buffer is full."""
         if not self.closing:
             self.paused = True
+            self._note_stalled_reader()
+
+    def _note_stalled_reader(self) -> None:
+        if self.conn.rcv.chunks.size and not self._is_reader_stalled:
+            self._is_reader_stalled = True
+            self._count_protocols_buffers()
+
+    def _count_protocols_buffers(self) -> None:
+        size = STALLED_READER_BYTES if self._is_reader_stalled else 0
+        if self._is_writer_stalled:
+            size += min(self.buffered(), MAX_STALLED_WRITER_BYTES)
+        self.conn.set_application_bytes(0 if self.lost else size)
 
     def resume_reading(self) -> None:
         if self.closing or not self.paused:
             return
         self.paused = False
         self._eof_received = False  # asyncio and uvloop report it again; `start_tls` then fails at once
+        if self._is_reader_stalled:
+            self._is_reader_stalled = False
+            self._count_protocols_buffers()
 
         rcv = self.conn.rcv
         if rcv.fin_seq is not None and not rcv.chunks.size and not self._read_scheduled:
@@ -210,7 +238,10 @@ class ConnectionDataPump:
 
     def on_readable(self) -> None:
         """Pass newly received data, EOF or an error to the protocol, unless it cannot take any now."""
-        if not self._started or self.paused or self.closing or self._read_scheduled or self._yielding_readers:
+        if self.paused:
+            self._note_stalled_reader()
+            return
+        if not self._started or self.closing or self._read_scheduled or self._yielding_readers:
             return
 
         if self.conn.rcv.chunks.size:
@@ -424,11 +455,15 @@ class ConnectionDataPump:
         if self.lost:
             return 0
 
-        # The size adapts to the connection only if the application has left the default.
-        send_buffer_bytes = self.snd_limit
-        if self._scheduler.buffers_adapt and send_buffer_bytes == SND_LIMIT:
-            send_buffer_bytes = self.conn.send_buffer(send_buffer_bytes)
-        excess = self.conn.snd.unacked - send_buffer_bytes
+        conn = self.conn
+        tcp = self._tcp
+        if tcp.budget.held <= tcp.send_plenty:  # the usual case, which saves two calls
+            send_buffer_bytes = self.snd_limit
+        elif self.snd_limit == SND_LIMIT:
+            send_buffer_bytes = conn.send_buffer(SND_LIMIT)
+        else:  # a size that the application has chosen does not grow
+            send_buffer_bytes = send_quota.send_buffer(conn, self.snd_limit)
+        excess = conn.snd.unacked - send_buffer_bytes
         return excess if excess > 0 else 0
 
     def send(self, data: BytesLike) -> None:
@@ -449,14 +484,12 @@ class ConnectionDataPump:
         self._writes_since_read += 1
         self._scheduler.on_write()
 
-        # This is `if self.buffered()`, written out to save a call in each write.
-        snd = conn.snd
-        send_buffer_bytes = self.snd_limit
-        if self._scheduler.buffers_adapt and send_buffer_bytes == SND_LIMIT:
-            send_buffer_bytes = conn.send_buffer(send_buffer_bytes)
-        if snd.queue.end - snd.una > send_buffer_bytes:
-            conn.want_writable = True  # asks for `on_writable` when the queue shrinks
+        queue_end = conn.snd.queue.end
+        tcp = self._tcp
+        if queue_end - conn.snd.una > self.snd_limit or tcp.budget.held > tcp.send_plenty:
             self._maybe_pause()
+        if not self._is_writer_stalled:
+            conn.allowed_end = queue_end + WRITE_ALLOWANCE
 
         if not self._writes_since_read % WRITES_PER_CHECK:
             self._check_burst()
@@ -514,8 +547,7 @@ class ConnectionDataPump:
             and not self.lost
             and self.buffered() <= self.high_water
         ):
-            self.protocol_paused = False
-            self._call_protocol("resume_writing")
+            self._resume_writing()
         self._is_yielding = False
 
     def is_paused_for_room(self) -> bool:
@@ -530,14 +562,32 @@ class ConnectionDataPump:
         self._maybe_pause()
 
     def _maybe_pause(self) -> None:
-        if not self.protocol_paused and self.buffered() > self.high_water:
+        write_buffer_bytes = self.buffered()
+        if write_buffer_bytes:
+            self.conn.want_writable = True  # asks for `on_writable` when the queue shrinks
+        if write_buffer_bytes <= self.high_water:
+            return
+
+        if not self._is_writer_stalled:
+            self._is_writer_stalled = True
+            tcp = self._tcp
+            if tcp.budget.held > tcp.send_plenty:  # otherwise few writers wait, and counting would cost time
+                self._count_protocols_buffers()
+        if not self.protocol_paused:
             self.protocol_paused = True
             self._call_protocol("pause_writing")
 
     def _maybe_resume(self) -> None:
         if self.protocol_paused and self.buffered() <= self.low_water:
-            self.protocol_paused = False
-            self._call_protocol("resume_writing")
+            self._resume_writing()
+
+    def _resume_writing(self) -> None:
+        self._is_writer_stalled = False
+        if self.conn.application_bytes:
+            self._count_protocols_buffers()
+        self.conn.allowed_end = self.conn.snd.queue.end + WRITE_ALLOWANCE
+        self.protocol_paused = False
+        self._call_protocol("resume_writing")
 
     def _call_protocol(self, method: str) -> None:
         try:
@@ -678,6 +728,8 @@ class ConnectionDataPump:
         self.closing = True
         self.lost += 1
         self.conn.user = None
+        if self.conn.application_bytes:
+            self._count_protocols_buffers()
         self._scheduler.wake()
         self._scheduler.call_soon(self._call_connection_lost, error)
 

@@ -28,6 +28,6 @@ def close_error(reason: CloseReason, what: str = "") -> OSError | None:
     normally.
     """
     if reason is CloseReason.QUOTA:
-        return OSError(errno.ENOBUFS, "write: too many unsent bytes (await drain)")
+        return OSError(errno.ENOBUFS, "too many unsent bytes (await drain), or too many stalled connections")
     code = _ERRNO.get(reason)
     return None if code is None else os_error(code, what)

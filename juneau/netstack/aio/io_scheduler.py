@@ -126,7 +126,6 @@ class Scheduler:
         # Sending
         self.burst = TX_BURST_TSO if stack.link.tso else TX_BURST  # the most packets to send in one go
         self.contention: Contention | None = None  # tells whether other stacks of the loop are sending
-        self.buffers_adapt = stack.tcp.buffers_adapt
         self._is_paused = False  # no packets are taken until `pause(False)`
         self._is_yielding = False  # none are taken in this loop iteration, to give other stacks a turn
 
@@ -147,6 +146,7 @@ class Scheduler:
         self._settled_at: Micros = NEVER
         self._timer_checks_left = 0  # how many more settles check whether the timer can be cancelled
         self.is_closed = False
+        stack.tcp.on_reset_for_memory = self.wake
 
     def use_account(self, account: CpuAccount) -> None:
         """Run the application's code through `account`. Packets and TCP's timeouts do not wait for it."""

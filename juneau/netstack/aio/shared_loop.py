@@ -24,9 +24,12 @@ DELAY_S: Final = 0.1
 """A timer that fires later than this shows a delay. A worker's heartbeat is a timer of 0.25 s, so any delay
 above 0.35 s is noticed.
 """
+LONG_DELAY_S: Final = 1.0
+"""After a longer delay, timers also wait until the loop has polled the kernel's sockets. That takes two
+iterations, which would make each timer much later if the delay is only that of very many busy VPCs.
+"""
 MAX_CATCH_UP_S: Final = 1.0
-"""The most seconds for which the link is read after a delay. It also gets at most half as long as the delay,
-because with very many busy VPCs, each iteration of the loop is a delay.
+"""The most seconds for which the link is read after a delay. It also gets at most half as long as the delay.
 """
 
 # Compiled code would look these methods up for each callback, which takes longer than calling them.
@@ -47,7 +50,7 @@ class SharedLoop:
         self._caught_up_at = 0.0  # when `read_queued` last returned
         self._held: list[_Timer] = []  # these wait until the loop has polled the kernel's sockets
         self._released: dict[CpuAccount | None, int] = {}
-        """For each account, the number of timers that are no longer held, but have not run yet."""
+        """For each account, the number of timers that `_release` has scheduled, and that have not run yet."""
 
         self._call_soon = loop.call_soon
         self._call_soon_threadsafe = loop.call_soon_threadsafe
@@ -103,13 +106,15 @@ class SharedLoop:
         if late_s > DELAY_S:
             self._context.copy().run(self.read_queued, min(late_s / 2, MAX_CATCH_UP_S))
             self._caught_up_at = self.loop.time()
-        elif not self._held:
-            if self._released and _running_account() in self._released:
-                self._release(timer)
-            else:
-                _call_through_account(partial(_run_unless_cancelled, timer), timer.context)
-            return
 
+        if self._held or late_s > LONG_DELAY_S:
+            self._hold(timer)
+        elif late_s > DELAY_S or (self._released and _running_account() in self._released):
+            self._release(timer)
+        else:
+            _call_through_account(partial(_run_unless_cancelled, timer), timer.context)
+
+    def _hold(self, timer: _Timer) -> None:
         # Only between two iterations has the loop certainly polled its sockets.
         if not self._held:
             self._call_soon(self._call_soon, self._release_held, context=self._context.copy())

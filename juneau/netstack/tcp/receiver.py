@@ -151,7 +151,7 @@ class Receiver:
 
         # Find the sequence number at which the buffer would be full. It shrinks while memory is short.
         stack_memory = self.memory.total
-        buffer_size = self._buffer_size() if stack_memory.held > stack_memory.plenty else self.buf
+        buffer_size = self._buffer_size() if stack_memory.budget.held > stack_memory.plenty else self.buf
         buffer_end = nxt + buffer_size - self.chunks.size
 
         if buffer_end - adv >= rules.sws:
@@ -203,7 +203,7 @@ class Receiver:
         """Return whether the application has read enough data to send a window update."""
         # The buffer is smaller than `buf` only while the stack is short of memory.
         stack_memory = self.memory.total
-        buffer_size = self._buffer_size() if stack_memory.held > stack_memory.plenty else self.buf
+        buffer_size = self._buffer_size() if stack_memory.budget.held > stack_memory.plenty else self.buf
         possible_window = min(buffer_size - self.chunks.size, _MAX_WINDOW_FIELD << self.wscale)
         window = self.adv - self.nxt
 
@@ -224,11 +224,13 @@ class Receiver:
         data = chunks.take(limit)
         size = size_before - chunks.size
 
-        # Release the bytes from the accounts of the client and the stack (`memory.add`, inlined for speed).
+        # Release the bytes from the client, the stack and the budget (`memory.add`, inlined for speed).
         memory = self.memory
         total = memory.total
+        budget = total.budget
         memory.held -= size
         total.held -= size
+        budget.held -= size
 
         if self.ack_now or self.fin_seq is not None:
             return data  # an ACK is due anyway, or the peer has nothing more to send
@@ -305,11 +307,13 @@ class Receiver:
         self.nxt += size
         self.unacked += size
 
-        # Charge the bytes to the accounts of the client and the stack (`memory.add`, inlined for speed).
+        # Charge the bytes to the client, the stack and the budget (`memory.add`, inlined for speed).
         memory = self.memory
         total = memory.total
+        budget = total.budget
         memory.held += size
         total.held += size
+        budget.held += size
 
         # The threshold counts full segments, whose size we learn from the largest so far.
         if size > self._seg_size and self._seg_size < rules.mss:

@@ -7,17 +7,18 @@ apply to each client as well as to the stack. `table.TcpLayer` adds the table of
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from juneau.netstack.counters import Counters
 from juneau.netstack.events import Event
-from juneau.netstack.limits import KIB, Limits
+from juneau.netstack.limits import Limits
 from juneau.netstack.path_mtu import PathMtuCache
-from juneau.netstack.tcp import output, transitions
 from juneau.netstack.tcp.congestion import ALGORITHMS
 from juneau.netstack.tcp.handshake import Handshake, wscale_for
 from juneau.netstack.tcp.header_builder import HeaderBuilder
 from juneau.netstack.tcp.isn import IsnGenerator
+from juneau.netstack.tcp.memory_budget import MemoryBudget
 from juneau.netstack.tcp.receive_memory import SHARES, ClientMemory, ReceiveMemory
 from juneau.netstack.tcp.receiver import ReceiveSettings
 from juneau.netstack.tcp.segment import Segment
@@ -27,7 +28,6 @@ from juneau.netstack.tcp.timestamps import NO_TIMESTAMPS, Timestamps
 from juneau.netstack.types import (
     MAX_IPV4,
     SECOND,
-    CloseReason,
     FourTuple,
     Link,
     Micros,
@@ -58,10 +58,6 @@ _MANY_SIZES: Final = 256
 _IPV4_HEADERS: Final = 40
 _IPV6_HEADERS: Final = 60
 """The size of an IPv6 header and a TCP header without options, in bytes."""
-LONG_QUEUE_BYTES: Final = 256 * KIB
-"""The size above which a send queue is remembered as a candidate for a reset, in case its remote address
-exceeds `Limits.send_queue_bytes`. That limit is not enforced on an address with less than this in total.
-"""
 _NONE_LONG: Final[dict[TcpConnection, None]] = {}
 """The empty set (a dictionary without values) that all clients share until one of their connections has a
 long send queue. It is never modified.
@@ -86,7 +82,7 @@ class ClientUsage(ClientMemory):
         """
 
 
-_NO_CLIENT: Final = ClientUsage(ReceiveMemory(0, 0))
+_NO_CLIENT: Final = ClientUsage(ReceiveMemory(0, 0, MemoryBudget()))
 """Placeholder for the `ClientUsage` of all connections that have ended."""
 
 
@@ -102,10 +98,16 @@ class TcpContext:
     ) -> None:
         self.link = link
         self.limits = limits
+        self.budget = MemoryBudget()
         self._memory = ReceiveMemory(
-            limits.buffered_bytes, limits.buffered_bytes_per_client or limits.buffered_bytes
+            limits.buffered_bytes, limits.buffered_bytes_per_client or limits.buffered_bytes, self.budget
         )
-        self.buffers_adapt = limits.max_buffer > 0 or not limits.send_queue_resets
+        self.budget.stacks.append(self)
+        self.send_plenty = _send_plenty(limits)
+        """While `budget.held` is at most this, send buffers keep their usual size, and nothing is refused."""
+        self._application_bytes = 0  # of all connections
+        self.on_reset_for_memory: Callable[[], None] = lambda: None
+        """Tells the driver that there are events and packets, which a write on another stack has caused."""
         self.tune(settings)
         self.counters = counters
         self.events = events
@@ -199,6 +201,24 @@ class TcpContext:
         """The received bytes that all connections hold: unread, or out of order."""
         return self._memory.held
 
+    @property
+    def held_bytes(self) -> int:
+        """What counts for the stack's `MemoryBudget`: received bytes, send queues, and the bytes that the
+        application holds for connections that wait.
+        """
+        return self._memory.held + self.send_queue_bytes + self._application_bytes
+
+    def use_budget(self, budget: MemoryBudget) -> None:
+        """Count this stack's buffers in `budget`, and no longer in the former one."""
+        self.budget.remove(self)
+        budget.add(self)
+        self.budget = budget
+        self._memory.use_budget(budget)
+        self.send_plenty = min(_send_plenty(self.limits), budget.plenty)
+
+    def connections(self) -> Iterator[TcpConnection]:
+        raise NotImplementedError
+
     def _update(self, conn: TcpConnection, queued: int, ready: bool = False, urgent: bool = False) -> None:
         """Add `queued`, the bytes by which the send queue of `conn` grew (negative if it shrank), to the
         totals of the stack and of the client.
@@ -209,12 +229,27 @@ class TcpContext:
         if queued:
             self.send_queue_bytes += queued
             conn._client.send_queue_bytes += queued
+            budget = self.budget
+            budget.held += queued
         if ready:
             if urgent:
                 self.has_urgent_ack = True
             if not conn.in_ready_queue:
                 conn.in_ready_queue = True
                 self.senders.append(conn)
+
+    def _set_application_bytes(self, conn: TcpConnection, size: int) -> None:
+        growth = size - conn.application_bytes
+        conn.application_bytes = size
+        self._application_bytes += growth
+        budget = self.budget
+        budget.held += growth
+
+    def _remember_long(self, conn: TcpConnection) -> None:
+        client = conn._client
+        if not client.long:
+            client.long = {}
+        client.long[conn] = None
 
     def _join(self, ip: int) -> ClientUsage:
         """Count a new connection to the remote address `ip`, and return that client's usage record."""
@@ -238,6 +273,8 @@ class TcpContext:
         unacked = conn.snd.unacked
         if unacked:
             self._update(conn, -unacked)
+        if conn.application_bytes:
+            self._set_application_bytes(conn, 0)
         conn._client = _NO_CLIENT
         memory.connections -= 1
         client.connections -= 1
@@ -261,42 +298,6 @@ class TcpContext:
         return self._memory.connections >= limits.connections or (
             client is not None and client.connections >= limits.connections_per_client
         )
-
-    def _send_buffer(self, conn: TcpConnection, usual: int) -> int:
-        """Return how many bytes the application should keep in the send queue of `conn`.
-
-        That is `usual`, or more for a large congestion window (`Limits.max_buffer`), or less if memory is
-        short and `Limits.send_queue_resets` is off.
-        """
-        limits = self.limits
-        size = max(usual, min(3 * conn.snd.cc.cwnd, limits.max_buffer))
-        if limits.send_queue_resets:
-            return size
-        free = limits.send_queue_bytes - self.send_queue_bytes
-        return min(size, max(free // SHARES, limits.min_rcv_buffer))
-
-    def _enforce_quota(self, conn: TcpConnection) -> None:
-        """Enforce `Limits.send_queue_bytes` after `conn` has queued more data.
-
-        While the remote address of `conn` has more bytes queued than the limit has free, reset that address's
-        connection with the longest send queue. Do nothing if `Limits.send_queue_resets` is off.
-        """
-        client = conn._client
-        if not self.limits.send_queue_resets:
-            return
-        if conn not in client.long and conn.snd.unacked > LONG_QUEUE_BYTES:
-            if not client.long:
-                client.long = {}
-            client.long[conn] = None
-        while client.send_queue_bytes + self.send_queue_bytes > self.limits.send_queue_bytes:
-            longest = max(client.long, key=_unacked, default=None)
-            if conn._client is client and (longest is None or longest.snd.unacked < conn.snd.unacked):
-                longest = conn
-            if longest is None:  # `conn` has ended, and the client's other queues are short
-                return
-            self.counters.add("tcp.unsent_quota")
-            output.send_reset(longest, self.now)
-            transitions.finish(longest, CloseReason.QUOTA)
 
     # --- sizes ---
 
@@ -404,5 +405,7 @@ class TcpContext:
         self._timers.arm(timed, at)
 
 
-def _unacked(conn: TcpConnection) -> int:
-    return conn.snd.unacked
+def _send_plenty(limits: Limits) -> int:
+    if limits.max_buffer or not limits.send_queue_resets:
+        return -1  # the buffers of a tunnel always adapt
+    return limits.send_queue_bytes // SHARES

@@ -187,10 +187,12 @@ tcp.drop.accept_queue_full drop: SYN or last ACK while the accept queue is full;
 tcp.drop.connection_limit drop: a SYN or last ACK above the limit of connections per VPC or Pod
 tcp.drop.syn_queue_full drop: a SYN above the limit of half-open connections while SYN cookies are off
 tcp.drop.buffer_limit  drop: data above the limit of received bytes per VPC or Pod (buffered_bytes)
+tcp.drop.buffers_full  refused: a new connection, because stalled ones fill the buffers of the VPC or Pod
 tcp.drop.replies_full  drop before sending: a RST, because too many are queued
 tcp.drop.icmp_not_in_flight drop: an ICMP error about a segment that is not in flight
 tcp.no_connection      segments to a closed port, answered by a RST
 tcp.unsent_quota       connections reset: services wrote far more than the Pod read
+tcp.out_of_memory      connections reset: stalled ones of all VPCs have used up the memory for buffers
 tcp.tls_limit          connections reset: the VPC is at its quota of TLS connections
 tcp.timed_out          connections that timed out: retransmissions, keepalive or user timeout
 """,

@@ -41,10 +41,14 @@ class Worker:
     def use_up_turns(self):
         self.loop.call_soon(self.work, 1, context=self.vpc)
 
-    def delay(self):
-        """Make all timers that exist so far seem 5 s late when they fire."""
+    def end_later(self, **options):
+        """Note "end" after all that is scheduled. uvloop would run a timer that is due at its start first."""
+        self.loop.call_soon(partial(self.loop.call_later, 0.01, self.events.append, "end", **options))
+
+    def delay(self, seconds=5):
+        """Make all timers that exist so far seem that late when they fire."""
         real_time = self.loop.time
-        self.loop.time = lambda: real_time() + 5
+        self.loop.time = lambda: real_time() + seconds
 
     def run_until(self, last_event):
         """Return the iterations of the loop that it took."""
@@ -133,7 +137,7 @@ def test_a_waiting_callback_can_be_cancelled(worker, schedule):
     worker.use_up_turns()
     handle = worker.as_vpc(schedule, worker.loop, worker.events.append, "cancelled", context=worker.vpc)
     worker.loop.call_soon(worker.loop.call_soon, cancel)
-    worker.loop.call_later(0.01, worker.events.append, "end", context=worker.vpc)
+    worker.end_later(context=worker.vpc)
     worker.run_until("end")
     assert worker.events[0] >= 1
     assert worker.events[1:] == ["end"]
@@ -148,7 +152,7 @@ def test_an_exception_reaches_the_loops_handler_and_stops_no_other_callback(work
     if must_wait:
         worker.use_up_turns()
     worker.as_vpc(schedule, worker.loop, divide, context=worker.vpc)
-    worker.loop.call_later(0.002, worker.events.append, "end", context=worker.vpc)
+    worker.end_later(context=worker.vpc)
     worker.run_until("end")
     report, _ = worker.errors.pop()
     assert isinstance(report["exception"], ZeroDivisionError)
@@ -178,7 +182,7 @@ def test_a_callback_leaves_nothing_for_the_garbage_collector(worker, schedule, i
         if is_cancelled:
             handle.cancel()
         del handle, argument
-        worker.loop.call_later(0.002, worker.events.append, "end")
+        worker.end_later()
         worker.run_until("end")
         assert alive() is None
     finally:
@@ -320,14 +324,14 @@ def test_a_long_backlog_from_pods_does_not_prolong_a_turn(worker):
 # Timers after a delay
 
 
-def set_overdue_timers(worker, *callbacks, **options):
+def set_overdue_timers(worker, *callbacks, delay_s=5, **options):
     """Unlike a timer with a delay of 0, these are real timers on uvloop too."""
     timers = [
         worker.loop.call_later(0.001 * number, callback, **options)
         for number, callback in enumerate(callbacks, start=1)
     ]
     threading.Event().wait(0.005)
-    worker.delay()
+    worker.delay(delay_s)
     return timers
 
 
@@ -346,7 +350,7 @@ def test_after_a_short_delay_the_link_is_read_for_half_as_long(worker):
     worker.shared.read_queued = worker.events.append
     worker.loop.call_at(now, worker.events.append, "end")
     worker.loop.time = lambda: now + 0.3
-    worker.run_until("end")
+    assert worker.run_until("end") <= 2  # each iteration may take as long as this delay
     assert worker.events == [pytest.approx(0.15), "end"]
 
 
@@ -361,8 +365,9 @@ def test_a_timer_that_is_on_time_does_not_wait_for_the_link(worker):
 
 @pytest.mark.parametrize("iterations_later", range(14))
 @pytest.mark.parametrize("must_wait", [False, True])
+@pytest.mark.parametrize("delay_s", [0.2, 5])
 def test_timers_keep_their_order_and_can_be_cancelled_while_they_are_held(
-    worker, must_wait, iterations_later
+    worker, delay_s, must_wait, iterations_later
 ):
     async def set_timer_later():
         for _ in range(iterations_later):
@@ -376,7 +381,7 @@ def test_timers_keep_their_order_and_can_be_cancelled_while_they_are_held(
     tasks = []
     worker.shared.read_queued = read_queued
     callbacks = [partial(worker.events.append, each) for each in (1, 2, 3)]
-    timers = set_overdue_timers(worker, *callbacks, context=worker.vpc)
+    timers = set_overdue_timers(worker, *callbacks, delay_s=delay_s, context=worker.vpc)
     if must_wait:
         worker.use_up_turns()
     worker.run_until("on time")

@@ -12,7 +12,7 @@ import juneau.netstack.tcp
 
 FOLDER = Path(juneau.netstack.tcp.__file__).parent
 MODULES = sorted(path.relative_to(FOLDER) for path in FOLDER.rglob("*.py"))
-RECORDS = ("conn", "entry", "source", "memory", "total")
+RECORDS = ("conn", "entry", "source", "memory", "total", "budget")
 
 
 def own_attributes(tree: ast.Module) -> set[str]:

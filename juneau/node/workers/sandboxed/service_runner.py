@@ -128,6 +128,7 @@ class ServiceRunner:
             lambda vpc_id, ip: None,  # no route lookup for connections that a stack opens
             answers_everywhere=config.profile.reads_default_tap,
             shared_loop=shared_loop,
+            memory_bytes=config.sandbox.memory_bytes,
         )
 
         # The services, and their view of the cluster

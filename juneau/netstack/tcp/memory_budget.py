@@ -1,0 +1,57 @@
+"""One limit for the TCP buffers of all stacks of a process.
+
+A peer that stops reading keeps its buffers full for as long as it likes, and only a reset takes memory back.
+So a stack gets its *share* before memory is short: half of what the other stacks leave free in one half of
+the budget. A further quarter is divided evenly, so that each stack has a share however much the others hold.
+
+Buffers shrink while a stack fills the first quarter of its share, and a stack whose share is full refuses new
+connections. Its open connections go on, and may use the rest of the budget. `send_quota` resets one of them
+only when the whole budget is used up.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from juneau.netstack.tcp.shared_state import TcpContext
+
+_UNLIMITED: Final = 1 << 60
+_MIN_STACKS: Final = 16
+"""The guaranteed shares are computed for at least this many stacks, because further ones may come."""
+
+
+class MemoryBudget:
+    __slots__ = ("held", "limit", "plenty", "stacks")
+
+    def __init__(self, limit: int = _UNLIMITED) -> None:
+        self.limit = limit
+        self.held = 0
+        """The sum of `TcpContext.held_bytes` of all stacks."""
+        self.plenty = limit // 32
+        """While `held` is at most this, no buffer shrinks. Comparing with it first saves computing a share."""
+        self.stacks: list[TcpContext] = []
+
+    def add(self, stack: TcpContext) -> None:
+        self.stacks.append(stack)
+        self.held += stack.held_bytes
+
+    def remove(self, stack: TcpContext) -> None:
+        self.stacks.remove(stack)
+        self.held -= stack.held_bytes
+
+    @property
+    def guaranteed(self) -> int:
+        """The least share of a stack."""
+        return self.limit // 4 // max(len(self.stacks), _MIN_STACKS)
+
+    def share(self, own: int) -> int:
+        """Return the share of a stack that holds `own` bytes."""
+        of_others = self.held - own
+        return max((self.limit // 2 - of_others) // 2, self.guaranteed)
+
+    def buffer_size(self, own: int) -> int:
+        """Return the size that one buffer may have in a stack that holds `own` bytes. It may be negative."""
+        if self.held <= self.plenty:
+            return self.limit
+        return (self.share(own) // 4 - own) // 4

@@ -1,0 +1,215 @@
+"""Stalled connections of many stacks stay within one budget, and a writer that drains is not reset."""
+
+import asyncio
+import errno
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from juneau.netstack.limits import KIB, MIB, Limits
+from juneau.netstack.tcp import TcpSettings
+from juneau.netstack.tcp.memory_budget import MemoryBudget
+from tests.netstack.aio.aio_backends import SERVER, Pair
+from tests.timing.waiting import until
+
+PIECE = bytes(64 * KIB)
+BUDGET = 48 * MIB
+"""A lone stack's share is 12 MiB, and each stack is guaranteed 768 KiB."""
+
+
+class Vpc:
+    """A server that sends or reads as its client's first line asks. The client reads only when told to."""
+
+    def __init__(self, budget, limits, tls):
+        self.pair = Pair(offload=True, limits=limits)
+        self.tcp = self.pair.server.stack.tcp
+        self.counters = self.pair.server.stack.counters
+        self.tls = tls
+        self.errors = Counter()
+        self.may_read = asyncio.Event()
+        self.writers = []
+        if budget is not None:
+            self.tcp.use_budget(budget)
+
+        # Otherwise the client's stack would take a whole download.
+        self.pair.client.stack.tcp.tune(TcpSettings(rcv_buf=16 * KIB))
+
+    async def handle(self, reader, writer):
+        try:
+            verb, size, piece_size = (await reader.readline()).split()
+            if verb == b"upload":
+                await self.may_read.wait()
+                writer.write(b"%d" % len(await reader.readexactly(int(size))))
+                return
+            piece = bytes(int(piece_size))
+            for _ in range(int(size) // len(piece)):
+                writer.write(piece)
+                if verb == b"drain":
+                    await writer.drain()
+            await writer.drain()
+        except OSError as error:
+            self.errors[errno.errorcode.get(error.errno)] += 1
+        except (ValueError, asyncio.IncompleteReadError):  # the test has ended
+            pass
+        finally:
+            writer.close()
+
+    async def connect(self):
+        options = {"ssl": self.tls.client, "server_hostname": "service.test"} if self.tls else {}
+        reader, writer = await self.pair.client.open_connection(SERVER, 80, limit=KIB, **options)
+        self.writers.append(writer)
+        return reader, writer
+
+    async def ask(self, verb, size, piece_size=len(PIECE), connection=None):
+        """Return the reader of a new request, once the server has reacted."""
+        reader, writer = connection or await self.connect()
+        writer.write(b"%s %d %d\n" % (verb, size, piece_size))
+        if verb == b"upload":
+            writer.write(bytes(size))
+        await self.settled()
+        return reader
+
+    async def settled(self):
+        packets = None
+        while packets != self.pair.packets:
+            packets = self.pair.packets
+            for _ in range(8):
+                await asyncio.sleep(0)
+
+    async def ask_until_refused(self, verb, size):
+        readers = []
+        with suppress(ConnectionRefusedError):
+            while len(readers) < 500:
+                readers.append(await self.ask(verb, size))
+        return readers
+
+
+@pytest.fixture
+async def new_vpc():
+    async def make(budget=None, limits=None, tls=None):
+        vpcs.append(vpc := Vpc(budget, limits, tls))
+        await vpc.pair.server.start_server(vpc.handle, SERVER, 80, ssl=tls and tls.server)
+        return vpc
+
+    vpcs = []
+    yield make
+    for vpc in vpcs:
+        vpc.may_read.set()
+        vpc.pair.close()
+        await vpc.settled()
+
+
+async def size_of(reader):
+    size = 0
+    while data := await reader.read(MIB):
+        size += len(data)
+    return size
+
+
+@pytest.mark.parametrize("piece_size", [4 * KIB, 64 * KIB, MIB])
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_writers_that_drain_are_not_reset_at_the_quota_of_a_client(new_vpc, tls, has_tls, piece_size):
+    """With full buffers of 1 MiB, the downloads would hold more than the client's 12 MiB."""
+    vpc = await new_vpc(limits=Limits(send_queue_bytes=24 * MIB), tls=tls if has_tls else None)
+    count = 14 if piece_size < MIB else 10
+    connections = [await vpc.connect() for _ in range(count)]
+    readers = [await vpc.ask(b"drain", 3 * MIB, piece_size, each) for each in connections]
+    assert [await size_of(reader) for reader in readers] == [3 * MIB] * count
+    assert not vpc.errors
+
+
+async def test_at_the_quota_of_a_client_only_the_writer_that_ignores_back_pressure_is_reset(new_vpc):
+    vpc = await new_vpc(limits=Limits(send_queue_bytes=16 * MIB))
+    readers = [await vpc.ask(b"drain", 2 * MIB) for _ in range(8)]
+    await vpc.ask(b"flood", 8 * MIB)
+    await until(lambda: vpc.errors)
+    assert [await size_of(reader) for reader in readers] == [2 * MIB] * 8
+    assert vpc.errors.total() == 1
+    assert vpc.counters["tcp.unsent_quota"] == 1
+
+
+async def test_a_client_at_its_quota_is_refused_until_it_reads(new_vpc):
+    vpc = await new_vpc(limits=Limits(send_queue_bytes=4 * MIB))
+    readers = await vpc.ask_until_refused(b"drain", MIB)
+    assert len(readers) in range(10, 33)  # each holds 64 KiB to 200 KiB of the client's 2 MiB
+    assert vpc.counters["tcp.drop.buffers_full"] == 1
+
+    assert {await size_of(reader) for reader in readers} == {MIB}
+    assert await size_of(await vpc.ask(b"drain", MIB)) == MIB
+
+
+async def test_without_a_budget_the_limit_of_the_stack_holds_for_writers_that_all_stall_at_once(new_vpc):
+    vpc = await new_vpc(limits=Limits(send_queue_bytes=2 * MIB))
+    for connection in [await vpc.connect() for _ in range(40)]:
+        await vpc.ask(b"drain", MIB, connection=connection)
+        assert vpc.tcp.send_queue_bytes <= 2 * MIB
+    assert vpc.counters["tcp.out_of_memory"] > 0
+
+
+@pytest.mark.parametrize("verb", [b"drain", b"upload"])
+async def test_vpcs_that_stall_are_refused_and_a_quiet_vpc_makes_progress(new_vpc, verb):
+    budget = MemoryBudget(BUDGET)
+    quiet, *stalled = [await new_vpc(budget) for _ in range(9)]
+    earlier = await quiet.ask(b"drain", 4 * MIB)  # its large buffer exceeds the share that will be left
+    readers = [await vpc.ask_until_refused(verb, 512 * KIB) for vpc in stalled]
+    assert budget.held <= BUDGET * 3 // 4
+    assert [vpc.counters["tcp.drop.buffers_full"] for vpc in stalled] == [1] * 8
+    assert min(map(len, readers)) >= 2
+
+    quiet.may_read.set()
+    assert await size_of(await quiet.ask(b"drain", 4 * MIB)) == 4 * MIB
+    assert await size_of(await quiet.ask(b"flood", 4 * MIB)) == 4 * MIB
+    assert await (await quiet.ask(b"upload", 4 * MIB)).read() == b"4194304"
+    assert quiet.counters["tcp.drop.buffer_limit"] == 0
+    assert await size_of(earlier) == 4 * MIB
+
+    # No stalled connection has lost anything, and the budget is free again afterwards.
+    for vpc, of_vpc in zip(stalled, readers, strict=True):
+        vpc.may_read.set()
+        assert {await size_of(reader) for reader in of_vpc} == {512 * KIB if verb == b"drain" else 6}
+        assert not vpc.errors
+    await until(lambda: budget.held == 0)
+
+
+async def test_one_large_write_does_not_refuse_the_other_connections_of_its_vpc(new_vpc):
+    vpc = await new_vpc(MemoryBudget(BUDGET))
+    large = await vpc.ask(b"flood", 20 * MIB, 20 * MIB)
+    assert await size_of(await vpc.ask(b"drain", MIB)) == MIB
+    assert await size_of(large) == 20 * MIB
+
+
+async def test_a_full_budget_resets_the_writer_that_ignores_back_pressure_in_whichever_vpc(new_vpc):
+    budget = MemoryBudget(BUDGET)
+    careless, careful = await new_vpc(budget), await new_vpc(budget)
+    connections = [await careful.connect() for _ in range(40)]
+    await careless.ask(b"flood", 44 * MIB, 44 * MIB)
+    readers = [await careful.ask(b"drain", 256 * KIB, connection=each) for each in connections]
+
+    await until(lambda: careless.errors)
+    assert careless.errors == {"ENOBUFS": 1}
+    assert careless.counters["tcp.unsent_quota"] == 1
+    assert {await size_of(reader) for reader in readers} == {256 * KIB}
+
+
+@pytest.mark.parametrize("verb", [b"drain", b"upload"])
+async def test_connections_that_all_stall_at_once_are_reset_in_the_largest_vpc(new_vpc, verb):
+    budget = MemoryBudget(8 * MIB)
+    large, small = await new_vpc(budget), await new_vpc(budget)
+    of_large = [await large.connect() for _ in range(80)]
+    of_small = [await small.connect() for _ in range(10)]
+    for vpc, connections in (large, of_large), (small, of_small):
+        for connection in connections:
+            await vpc.ask(verb, 512 * KIB, connection=connection)
+            assert budget.held <= 8 * MIB + 90 * 4 * KIB  # each connection may always receive 4 KiB
+    await until(lambda: large.counters["tcp.out_of_memory"])  # uploads must first retransmit what was dropped
+    assert small.counters["tcp.out_of_memory"] == 0
+
+
+async def test_a_stack_that_leaves_the_budget_frees_its_part(new_vpc):
+    budget = MemoryBudget(BUDGET)
+    vpc = await new_vpc(budget)
+    await vpc.ask(b"drain", 4 * MIB)
+    assert budget.held > 512 * KIB
+    vpc.tcp.use_budget(MemoryBudget())
+    assert (budget.held, budget.stacks) == (0, [])
