@@ -1,0 +1,1 @@
+"""Drawn programs, which must behave in a throttled VPC as they do on plain uvloop."""
