@@ -12,6 +12,7 @@ import pytest
 import uvloop
 
 from juneau.base.asyncio_helpers import attempt, finish, in_thread
+from juneau.services.hosting.loop import new_loop
 from juneau.services.hosting.task_exits import TaskExit, contain_exits
 
 
@@ -131,3 +132,36 @@ async def test_a_task_needs_a_coroutine():
     contain_exits(asyncio.get_running_loop())
     with pytest.raises(TypeError, match="a coroutine was expected"):
         asyncio.create_task(asyncio.sleep).cancel()
+
+
+@pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt()])
+@pytest.mark.parametrize("place", ["callback", "task without the factory"])
+def test_the_loop_of_services_goes_on_after_an_exit(place, error, caplog):
+    def leave():
+        raise error
+
+    async def leave_in_task():
+        leave()
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        contain_exits(loop)
+        if place == "callback":
+            loop.call_soon(leave)
+        else:
+            await asyncio.wait([task := asyncio.Task(leave_in_task())])
+            assert task.exception() is error
+        return await asyncio.sleep(0.001, "fine")
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert runner.run(main()) == "fine"
+    assert caplog.messages == [f"{error!r} is ignored, because other VPCs use this process"]
+
+
+def test_an_exit_of_the_main_task_ends_the_loop_of_services():
+    async def main():
+        contain_exits(asyncio.get_running_loop())
+        raise SystemExit(3)
+
+    with pytest.raises(SystemExit, match="3"), asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())

@@ -16,7 +16,7 @@ SLACK: Final = Counts(0, 0, 0, 0, 0, calls=0.1, c_calls=0.1, blocks=0.1, copies=
 MEASURED: Final = {name: Counts(*row, kept=KEPT) for name, row in {
     # name                            reads  empty  sends   soon timers  calls      C blocks copies
     "GSO packet up, streams"         : (     2,     1,     1,     2,     0,    52,    48,143.59,     1),
-    "GSO packet up, Protocol"        : (     2,     1,     1,     2,     0,    46,    42,134.39,     1),
+    "GSO packet up, Protocol"        : (     2,     1,     1,     1,     0,    46,    42,131.39,     1),
     "GSO packet up, batch of 8"      : (  1.12,  0.12,  0.12,  0.38,     0, 24.25, 31.88, 82.51,     1),
     "GSO packet down, streams"       : (     2,     1,     1,   1.6,  0.05, 67.96, 57.44,190.95,     0),
     "GSO packet down, Protocol"      : (     2,     1,     1,     1,  0.05, 66.37, 57.44,183.45,     0),

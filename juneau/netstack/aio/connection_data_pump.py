@@ -27,8 +27,7 @@ from juneau.netstack.aio.cpu_account import MAX_PORTION, MIN_PORTION, CpuAccount
 from juneau.netstack.aio.delayed_reset import DelayedReset
 from juneau.netstack.aio.errors import close_error, os_error
 from juneau.netstack.aio.io_scheduler import Scheduler
-from juneau.netstack.tcp import TcpConnection
-from juneau.netstack.tcp import send_quota
+from juneau.netstack.tcp import TcpConnection, send_quota
 from juneau.netstack.tcp.send_quota import WRITE_ALLOWANCE
 from juneau.netstack.types import SECOND, CloseReason, Misuse
 
@@ -81,10 +80,10 @@ discarded. A TCP transport warns only once, and a UDP transport also at each lat
 
 class ConnectionDataPump:
     __slots__ = (
-        "_burst_began_at", "_burst_writes", "_context", "_delivered_portions", "_eof_received", "_in_context",
-        "_is_buffered_protocol", "_is_reader_stalled", "_is_writer_stalled", "_is_yielding",
-        "_read_ahead_until", "_read_portions", "_read_scheduled", "_scheduler", "_started", "_takes_views",
-        "_tcp", "_transport", "_wakes_at_burst", "_wakes_at_delivery", "_writes_since_read",
+        "_burst_began_at", "_burst_writes", "_context", "_delivered_portions", "_delivers_after_iteration",
+        "_eof_received", "_in_context", "_is_buffered_protocol", "_is_reader_stalled", "_is_writer_stalled",
+        "_is_yielding", "_read_ahead_until", "_read_portions", "_read_scheduled", "_scheduler", "_started",
+        "_takes_views", "_tcp", "_transport", "_wakes_at_burst", "_wakes_at_delivery", "_writes_since_read",
         "_yielding_readers", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
         "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
     )  # fmt: skip
@@ -118,6 +117,7 @@ class ConnectionDataPump:
         self._read_scheduled = False
         self._read_ahead_until = 0  # until this time, a StreamReader may fetch data without waiting
         self._wakes_at_delivery = 0  # tells whether the loop has run since the last data or connection_made
+        self._delivers_after_iteration = False  # further data waits until it has
         self._eof_received = False
         self._is_reader_stalled = False  # reading is paused, and data waits
         self._delivered_portions: Portions | None = None  # most connections never need these two
@@ -244,13 +244,16 @@ class ConnectionDataPump:
         if not self._started or self.closing or self._read_scheduled or self._yielding_readers:
             return
 
-        if self.conn.rcv.chunks.size:
-            self._read_data()
-        elif self._scheduler.has_iterated_since(self._wakes_at_delivery):
-            self._read_end()
-        else:
-            # As with a kernel socket, the tasks that the last data has woken run before EOF is reported.
+        # As with a kernel socket, the tasks that the last data has woken run before EOF is reported. And
+        # asyncio calls `data_received` once in a loop iteration, which a StreamReader hides.
+        has_data = self.conn.rcv.chunks.size > 0
+        must_wait = not has_data or self._delivers_after_iteration
+        if must_wait and not self._scheduler.has_iterated_since(self._wakes_at_delivery):
             self._schedule_read()
+        elif has_data:
+            self._read_data()
+        else:
+            self._read_end()
 
     def _begin(self, protocol: asyncio.BaseProtocol) -> None:
         try:
@@ -354,11 +357,12 @@ class ConnectionDataPump:
         if conn.in_ready_queue:
             scheduler.wake()  # the window has opened, so a window update may be due
 
+        # Any protocol but that of a StreamReader gets further data in a later iteration of the loop. The
+        # scheduler can tell when that has come if it wakes. Otherwise a scheduled read holds the data back.
+        self._delivers_after_iteration = not self._takes_views and scheduler.will_wake()
         if self.paused:
             return
-        if not self._takes_views:  # any protocol but that of a StreamReader
-            # asyncio calls `data_received` once in a loop iteration. A scheduled read holds back what
-            # arrives until the next. A StreamReader hides the calls, so it needs no such delay.
+        if not self._takes_views and not self._delivers_after_iteration:
             self._read_soon()
         elif rcv.chunks.size or rcv.fin_seq is not None or conn.close_reason is not None:
             self._schedule_read()

@@ -5,8 +5,9 @@ is over: its further callbacks wait for a later iteration of the loop. They keep
 error of the stack overtakes a task that earlier data has woken.
 
 A kernel socket is read whether or not its VPC's turn is over. asyncio runs what the socket's callback has
-scheduled before it reads that socket again, and libraries get their back pressure from that. So such a
-callback runs *out of turn*: it never waits.
+scheduled before it reads that socket again, and libraries get their back pressure from that. So a task that
+the socket has woken runs *out of turn*, ahead of the callbacks that wait. Any other callback must keep its
+order, because it may carry the next message of a stream. For that, the VPC's turn is *prolonged*.
 
 One callback cannot be interrupted. So a Protocol or a stream's `read` gets a limited number of bytes at once
 (`Portions`), and code that can go on for long without waiting yields when `is_turn_over`.
@@ -25,16 +26,16 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final
 
 TURN_S = 0.002
-"""The length of a turn, which may span many iterations of the loop. To look for faults of order, shorten it
-so that nearly every callback waits.
+"""The length of a turn. A VPC gets a new one in the iteration of the loop after it has used half of that. To
+look for faults of order, shorten it so that nearly every callback waits.
 """
 MAX_DEBT_TURNS: Final = 8
 """A VPC that has exceeded its turn skips turns until it has made up for that, but at most this many. Those
 iterations of the loop let another VPC finish a whole request.
 """
-LONG_BACKLOG: Final = 1_024
-"""The number of waiting callbacks above which a VPC's kernel sockets can no longer add to them. A socket may
-start a task for each message, and nothing else would slow it down if those tasks' later steps only waited.
+MAX_GROWING_TURNS: Final = 16
+"""The number of turns in which a VPC's backlog may reach a new maximum after a task has run out of turn. Such
+a task may start another for each message that it reads, and nothing else would slow it down.
 """
 MIN_PORTION: Final = 13 * 1024
 """Up to this many bytes are never split, because careless handlers take one read for one message. A Pod's
@@ -83,7 +84,7 @@ class CpuAccount:
         self.slow_callbacks = 0
         """The number of callbacks that have taken longer than a turn. Each makes the VPC's portions small."""
         self.must_wait = False
-        """Whether a new callback must wait. If so, `_begin_turn` is scheduled or running."""
+        """Whether a new callback must wait, because the turn is over or earlier callbacks wait."""
         self.waiting: deque[Call] = deque()
         self.context = self.add_to(context)
         self.call_soon_uncharged = call_soon
@@ -92,11 +93,16 @@ class CpuAccount:
         self._clock = clock
         self._turn_s = TURN_S
         self._spent_s = 0.0  # in this turn, without the running callback
+        self._is_turn_scheduled = False  # `_begin_turn` is scheduled or running
         self._is_running = False
         self._running = running or RunningAccounts()
         self._began_at = 0.0  # when the running callback began
-        self._has_run_out_of_turn = False  # since the last turn began
-        self._backlog = 0  # the number of callbacks that the last turn has left waiting
+        self._prolongations = 0  # the calls of `prolong_turn` that are in effect
+
+        # The backlog is the number of waiting callbacks. These describe the time since none had to wait.
+        self._has_run_out_of_turn = False
+        self._max_backlog = 0
+        self._growing_turns = 0
 
     def add_to(self, context: Context) -> Context:
         """Return a copy of `context` whose tasks and callbacks belong to this account."""
@@ -136,36 +142,66 @@ class CpuAccount:
             del call  # see `Call`
             self._spent_s = spent_s
 
+    def prolong_turn(self) -> None:
+        """Let no callback wait that the loop has been given so far. It runs them before it polls again."""
+        self._prolongations += 1
+        self.call_soon_uncharged(self._end_prolongation)
+
+    def _end_prolongation(self) -> None:
+        self._prolongations -= 1
+
     def charge(self, seconds: float) -> None:
         self.busy_s += seconds
         self._spent_s += seconds
         if seconds > self._turn_s:
             self.slow_callbacks += 1
-        if self._spent_s >= self._turn_s and not self.must_wait:
-            self.must_wait = True
-            self.call_soon_uncharged(self._begin_turn)
+
+        # The next turn is requested early, so that a VPC that lets the loop iterate often never has to wait.
+        if 2 * self._spent_s >= self._turn_s:
+            if self._is_turn_over():
+                self.must_wait = True
+            if not self._is_turn_scheduled:
+                self._is_turn_scheduled = True
+                self.call_soon_uncharged(self._begin_turn)
 
     def is_used_up(self) -> bool:
         running_s = self._clock() - self._began_at if self._is_running else 0.0
         return self._spent_s + running_s >= self._turn_s
 
-    def _begin_turn(self) -> None:
-        self._spent_s = min(self._spent_s, MAX_DEBT_TURNS * self._turn_s) - self._turn_s
-        waiting = self.waiting
+    def _is_turn_over(self) -> bool:
+        return self._spent_s >= self._turn_s and not self._prolongations
 
-        # A long backlog must not grow with each read of a socket. So the turn is prolonged, which delays the
-        # next read as on an ordinary loop.
-        excess = len(waiting) - max(self._backlog, LONG_BACKLOG) if self._has_run_out_of_turn else 0
-        self._has_run_out_of_turn = False
+    def _begin_turn(self) -> None:
+        self._spent_s = max(min(self._spent_s, MAX_DEBT_TURNS * self._turn_s) - self._turn_s, 0.0)
+        waiting = self.waiting
+        excess = self._excess_backlog()
         try:
-            while waiting and (self._spent_s < self._turn_s or excess > 0):
+            while waiting and (excess > 0 or not self._is_turn_over()):
                 excess -= 1
                 waiting.popleft().resume(self._loop)
         finally:  # a callback may raise SystemExit
-            self._backlog = len(waiting)
-            self.must_wait = bool(self.waiting) or self._spent_s >= self._turn_s
+            self.must_wait = bool(waiting) or self._is_turn_over()
+            self._is_turn_scheduled = self.must_wait
             if self.must_wait:
                 self.call_soon_uncharged(self._begin_turn)
+            else:
+                self._has_run_out_of_turn = False
+                self._max_backlog = self._growing_turns = 0
+
+    def _excess_backlog(self) -> int:
+        """Return how many callbacks must run even if the turn is over, so that the backlog stops growing.
+        That delays the next read of the VPC's sockets, as on an ordinary loop.
+        """
+        growth = len(self.waiting) - self._max_backlog
+        if growth <= 0:
+            return 0
+
+        if self._has_run_out_of_turn:
+            if self._growing_turns == MAX_GROWING_TURNS:
+                return growth
+            self._growing_turns += 1
+        self._max_backlog += growth
+        return 0
 
 
 class Portions:
@@ -207,10 +243,9 @@ class Call:
         callback: Callable[..., object],
         args: tuple[Any, ...],
         context: Context | None,
-        may_wait: bool = True,
     ) -> None:
         self.account = account
-        self.may_wait = may_wait
+        self.may_wait = True
         self.callback = callback
         self.args = args
         self.context = context  # None stands for the context in which this object is called

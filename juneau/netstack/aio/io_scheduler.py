@@ -244,6 +244,10 @@ class Scheduler:
             return False
         return self.wakes - self._scheduled > wakes
 
+    def will_wake(self) -> bool:
+        """Return whether the events that are being delivered will probably be followed by `wake`."""
+        return self._settling and self._expected_writes != 1
+
     def expect_one_write(self) -> None:
         """Record that a connection will probably respond with one write to the data that is being delivered.
         If it is the only such connection, `on_write` sends that write at once.

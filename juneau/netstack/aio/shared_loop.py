@@ -12,7 +12,7 @@ link has queued, and timers then run behind the deliveries, and behind the tasks
 from __future__ import annotations
 
 import time
-from asyncio import current_task
+from asyncio import current_task, isfuture
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from functools import partial
@@ -69,10 +69,16 @@ class SharedLoop:
         if account is None:
             return self._call_soon(callback, *args, context=context)
 
-        # A caller that runs neither through an account nor in a task may be a kernel socket's callback.
-        may_wait = self._running.count > 0 or current_task(self.loop) is not None
-        call = Call(account, callback, args, context, may_wait)
+        call = Call(account, callback, args, context)
         call.handle = handle = self._call_soon(call, context=context)
+
+        # A caller that runs neither through an account nor in a task may be a kernel socket's callback.
+        if not self._running.count and current_task(self.loop) is None:
+            is_from_future = context is not None and len(args) == 1 and isfuture(args[0])
+            if is_from_future:
+                call.may_wait = False
+            else:
+                account.prolong_turn()
         return handle
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> Any:

@@ -130,6 +130,11 @@ class TcpTransport(TransportInternals):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         conn = self._pump.conn
+        if name == "pod":  # it comes first, because a web server asks for it with each request
+            if name in self._info:
+                return self._info[name]
+            return getattr(conn.path, name, None) or default  # the owner of the stack may attach it to paths
+
         family = self._info["family"] if "family" in self._info else None  # noqa: SIM401 (saves a call)
         match name:
             case "peername":
@@ -152,8 +157,6 @@ class TcpTransport(TransportInternals):
                 return self._pump.error() or default
             case "tcp_progress":
                 return conn.progress
-            case "pod" if name not in self._info:  # the owner of the stack may attach it to its paths
-                return getattr(conn.path, name, None) or default
         return self._info.get(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:

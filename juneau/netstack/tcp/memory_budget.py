@@ -29,7 +29,7 @@ class MemoryBudget:
         self.held = 0
         """The sum of `TcpContext.held_bytes` of all stacks."""
         self.plenty = limit // 32
-        """While `held` is at most this, no buffer shrinks. Comparing with it first saves computing a share."""
+        """While `held` is at most this, no buffer shrinks. Comparing with it saves computing a share."""
         self.stacks: list[TcpContext] = []
 
     def add(self, stack: TcpContext) -> None:

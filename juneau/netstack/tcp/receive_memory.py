@@ -22,7 +22,7 @@ from juneau.netstack.tcp.memory_budget import MemoryBudget
 SHARES: Final = 16
 """While memory is short, one connection's buffer may take the free memory divided by this number."""
 _SMALLEST_WINDOW: Final = 4_096
-"""A budget leaves each connection this much, or even one that is being read would lose data in each window."""
+"""A budget leaves each connection this much, or one that is being read would lose data in each window."""
 
 
 class ReceiveMemory:

@@ -41,6 +41,8 @@ class SendQueue:
         if not self._chunks and not self._tail:
             self._starts = [self.end]
             self._chunks = [data if size < GATHER_BELOW else memoryview(data)]
+        elif self._is_one_small_chunk(size):
+            self._chunks[0] = self._chunks[0] + data  # type: ignore[operator]
         elif size < GATHER_BELOW:
             if size > self._tail_room:
                 self._join()
@@ -54,6 +56,13 @@ class SendQueue:
                 self._join()
             self._add(self.end, data)
         self.end += size
+
+    def _is_one_small_chunk(self, further_bytes: int) -> bool:
+        """Return whether the queue and a further write are one short message, such as header and body."""
+        if len(self._chunks) != 1 or self._tail:
+            return False
+        first = self._chunks[0]
+        return type(first) is bytes and len(first) + further_bytes < GATHER_BELOW
 
     def _add(self, start: int, data: bytes) -> None:
         if self._chunks:

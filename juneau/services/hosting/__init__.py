@@ -28,7 +28,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     server_shutdown, pending_shutdowns, web_servers   stop web servers, and adapt hypercorn and aiohttp
     cut_responses, cut_streams   reset a connection whose response or handler did not finish
     native_servers, endless_imports   refuse what cannot run
-    task_exits        keeps `sys.exit` of one task from ending the process
+    task_exits        keeps `sys.exit` of one task or callback from ending the process
     own_tasks         which tasks the code of a service sees
     process_exit      ends a process of services
 

@@ -15,9 +15,8 @@ in which the code runs. A thread that the service starts itself belongs to no VP
 - `stop` ends `run_forever` of a `def main()`. Elsewhere it is ignored, with a warning.
 - `shutdown_asyncgens` does nothing.
 - `set_exception_handler` and `set_task_factory` concern only this VPC's tasks and callbacks, and other errors
-  are logged. A factory that does not call the former one lets `sys.exit` in a task end the worker. What a
-  `VirtualService.start` or a `@shared` method sets is for the whole worker. On the loop that a `def main()`
-  makes, both are ignored.
+  are logged. What a `VirtualService.start` or a `@shared` method sets is for the whole worker. On the loop
+  that a `def main()` makes, both are ignored.
 
 When a `def main()` is cancelled, `run_forever` returns as after `stop`, and `asyncio.run` raises
 CancelledError. Its other tasks and timers go on. When the worker stops, it cancels the remaining tasks after
@@ -42,6 +41,7 @@ from juneau.services.hosting.blocking_main import PROGRAM_LOOP
 from juneau.services.hosting.complete_uvloop import CompleteUvloop
 from juneau.services.hosting.kernel_tls import KernelTls
 from juneau.services.hosting.open_servers import OpenServers
+from juneau.services.hosting.task_exits import RestartingLoop
 from juneau.services.hosting.vpc_threads import copy_outcome
 from juneau.sockets.loop import DatagramEndpoint, ScopedLoop, in_callers_scope, run_in
 from juneau.sockets.scope import Connection, current, in_start
@@ -52,7 +52,7 @@ _T = TypeVar("_T")
 _Opened = TypeVar("_Opened", bound=tuple[asyncio.BaseTransport, object])
 
 
-class ServiceLoop(ScopedLoop):
+class ServiceLoop(RestartingLoop, ScopedLoop):
     """A mixin for an event loop class that keeps each service's use of the loop within its VPC.
 
     Code that belongs to no service uses the loop unchanged.

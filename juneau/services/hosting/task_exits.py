@@ -1,5 +1,5 @@
-"""Keeps SystemExit and KeyboardInterrupt of one task from ending the process, and logs the errors of a
-start's tasks.
+"""Keeps SystemExit and KeyboardInterrupt of one task or callback from ending the process, and logs the errors
+of a start's tasks.
 """
 
 from __future__ import annotations
@@ -9,22 +9,54 @@ import logging
 import weakref
 from collections.abc import Coroutine
 from types import CoroutineType
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from juneau.netstack.aio.asyncio_internals import unretrieved_error
 from juneau.services.hosting import own_tasks
+from juneau.services.hosting.uvicorn_internals.connections import REQUEST_COROUTINE
 from juneau.services.tcp_handler_runner import SERVE_CODE
 from juneau.sockets.scope import current, in_start
+
+if TYPE_CHECKING:
+    _Loop = asyncio.BaseEventLoop
+else:
+    _Loop = object
 
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
 _AWAITED_WITHIN_S: Final = 1.0
+_AIOHTTP_REQUEST: Final = "RequestHandler._handle_request"
+"""The coroutine of a request in aiohttp. Only the task of its connection awaits it, and that task closes the
+connection whatever the request has raised.
+"""
 
 
 class TaskExit(Exception):
     """A task raised SystemExit or KeyboardInterrupt, which must not terminate the process."""
+
+
+class RestartingLoop(_Loop):
+    """A mixin for a loop that goes on after SystemExit or KeyboardInterrupt, once `contain_exits` was called.
+
+    That covers callbacks, and tasks that are made without the loop's factory, as aiohttp's are from Python
+    3.12 on.
+    """
+
+    restarts = False
+
+    def run_until_complete(self, future: Any) -> Any:
+        main = asyncio.ensure_future(future, loop=self)
+        while True:
+            try:
+                return super().run_until_complete(main)
+            except (SystemExit, KeyboardInterrupt) as error:
+                # `asyncio.Runner` cancels the main task at the first Ctrl-C, and raises at the second.
+                is_ending = main.done() or (isinstance(main, asyncio.Task) and main.cancelling())
+                if is_ending or not self.restarts:
+                    raise
+                log.error("%r is ignored, because other VPCs use this process", error, exc_info=error)
 
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
@@ -32,23 +64,23 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
 
     Otherwise they would stop the loop, and with it the services of all tenants.
     """
+    # The tasks of handlers and requests need no wrapper, which would slow down each of them.
+    unwrapped = {SERVE_CODE.co_qualname, REQUEST_COROUTINE}  # these catch both exceptions themselves
+    if isinstance(loop, RestartingLoop):
+        loop.restarts = True
+        unwrapped.add(_AIOHTTP_REQUEST)
 
-    def factory(
-        loop: asyncio.AbstractEventLoop, coro: Coroutine[object, object, object], **options: Any
-    ) -> asyncio.Task[object]:
+    def factory(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[object]:
         if type(coro) is CoroutineType:
-            # A handler's task catches them itself, because a wrapper would slow down each request.
-            is_wrapped = coro.cr_code is not SERVE_CODE
-        else:
-            is_wrapped = asyncio.iscoroutine(coro)  # otherwise the task raises TypeError
-        if is_wrapped:
-            wrapper: Any = _contained(_Unstarted((coro,)))
-            wrapper.__qualname__ = getattr(coro, "__qualname__", "coroutine")
-            coro = wrapper
+            if coro.__qualname__ in unwrapped:
+                return asyncio.Task(coro, loop=loop, **options)
+        elif not asyncio.iscoroutine(coro):
+            return asyncio.Task(coro, loop=loop, **options)  # it raises TypeError
 
-        task = asyncio.Task(coro, loop=loop, **options)
-        if is_wrapped:
-            watch_if_of_start(task)
+        wrapper: Any = _contained(_Unstarted((coro,)))
+        wrapper.__qualname__ = getattr(coro, "__qualname__", "coroutine")
+        task = asyncio.Task(wrapper, loop=loop, **options)
+        watch_if_of_start(task)
         return task
 
     loop.set_task_factory(factory)  # type: ignore[arg-type]

@@ -13,6 +13,8 @@ from juneau.model.ids import TenantId
 SOCKETS: Final = 2048
 POD_BYTES: Final = 128 << 20
 VPC_BYTES: Final = 512 << 20
+LARGE_BYTES_OF_ALL: Final = 512 << 20
+"""The memory for the large buffers of all VPCs together. A VPC may use half of what the others leave."""
 WINDOW_S: Final = 10.0
 CONNECTS: Final = 2000
 """The most new connections to servers that the proxy opens for a VPC in `WINDOW_S` seconds. A Pod gets half
@@ -62,6 +64,7 @@ class MemoryQuota:
     def __init__(self) -> None:
         self._held: Counter[int | Client] = Counter()
         self._large: Counter[int | Client] = Counter()
+        self._free_for_large = LARGE_BYTES_OF_ALL
 
     def take(self, client: Client, size: int) -> bool:
         if not _fits(self._held, client, size):
@@ -76,13 +79,17 @@ class MemoryQuota:
         """Charge `size` bytes for large buffers, and return whether they fit. Large buffers may use only half
         of each quota, which leaves the rest to new connections.
         """
+        if self._large[client.tenant.vpc_id] + size > self._free_for_large - size:
+            return False
         if not _fits(self._large, client, size, 0.5) or not self.take(client, size):
             return False
         _add(self._large, client, size)
+        self._free_for_large -= size
         return True
 
     def release_large(self, client: Client, size: int) -> None:
         _add(self._large, client, -size)
+        self._free_for_large += size
         self.release(client, size)
 
 

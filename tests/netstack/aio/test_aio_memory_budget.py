@@ -13,7 +13,6 @@ from juneau.netstack.tcp.memory_budget import MemoryBudget
 from tests.netstack.aio.aio_backends import SERVER, Pair
 from tests.timing.waiting import until
 
-PIECE = bytes(64 * KIB)
 BUDGET = 48 * MIB
 """A lone stack's share is 12 MiB, and each stack is guaranteed 768 KiB."""
 
@@ -61,7 +60,7 @@ class Vpc:
         self.writers.append(writer)
         return reader, writer
 
-    async def ask(self, verb, size, piece_size=len(PIECE), connection=None):
+    async def ask(self, verb, size, piece_size=64 * KIB, connection=None):
         """Return the reader of a new request, once the server has reacted."""
         reader, writer = connection or await self.connect()
         writer.write(b"%s %d %d\n" % (verb, size, piece_size))

@@ -12,7 +12,7 @@ from itertools import pairwise
 import pytest
 import uvloop
 
-from juneau.netstack.aio.cpu_account import ACCOUNT, LONG_BACKLOG
+from juneau.netstack.aio.cpu_account import ACCOUNT, MAX_GROWING_TURNS
 from juneau.netstack.aio.shared_loop import SharedLoop
 
 NAME = contextvars.ContextVar("name", default="")
@@ -35,11 +35,11 @@ class Worker:
         self.now_s += seconds
 
     def as_vpc(self, function, *args, **options):
-        """Call it through the account. What other code schedules outside a task does not wait for a turn."""
+        """Call it through the account. Outside a task, other code counts as a kernel socket's callback."""
         return self.account.run(partial(function, *args, **options), ())
 
     def use_up_turns(self):
-        self.loop.call_soon(self.work, 1, context=self.vpc)
+        self.as_vpc(self.loop.call_soon, self.work, 1, context=self.vpc)
 
     def end_later(self, **options):
         """Note "end" after all that is scheduled. uvloop would run a timer that is due at its start first."""
@@ -270,41 +270,70 @@ def test_a_task_that_another_task_has_woken_waits_for_its_turn(worker):
     assert all(task.done() for task in tasks)
 
 
-def test_a_busy_socket_does_not_starve_the_other_callbacks_of_its_vpc(worker, readable):
+def test_the_callbacks_of_a_socket_do_not_overtake_those_that_wait(worker, readable):
+    def read():
+        worker.loop.remove_reader(readable)
+        worker.loop.call_soon(worker.events.append, "second")
+        worker.loop.call_soon(worker.events.append, "third")
+
+    async def subscribe():
+        worker.work(1)
+        worker.loop.call_soon(worker.events.append, "first")
+        worker.loop.add_reader(readable, read)
+
+    task = worker.loop.create_task(subscribe(), context=worker.vpc.copy())
+    assert worker.run_until("third") <= 3
+    assert worker.events == ["first", "second", "third"]
+    assert task.done()
+
+
+async def read_messages(worker, sock, count, on_message):
+    """Call `on_message` each time that the loop has polled the socket."""
+    for _ in range(count):
+        ready = worker.loop.create_future()
+        worker.loop.add_reader(sock, ready.set_result, None)
+        await ready
+        on_message()
+    worker.loop.remove_reader(sock)
+
+
+def test_a_busy_socket_does_not_starve_the_other_tasks_of_its_vpc(worker, readable):
     async def request():
-        worker.loop.add_reader(readable, worker.loop.call_soon, worker.work, 0.03)
         for _ in range(5):
             worker.work(0.002)
             await asyncio.sleep(0)
-        worker.loop.remove_reader(readable)
+        worker.events.append(worker.now_s)
 
-    task = worker.loop.create_task(request(), context=worker.vpc.copy())
-    worker.loop.run_until_complete(asyncio.wait_for(task, 30))
-    assert worker.account.busy_s < 50 * 0.03  # each step has waited for less than ten reads
+    async def main():
+        await asyncio.gather(read_messages(worker, readable, 100, partial(worker.work, 0.03)), request())
+
+    worker.loop.run_until_complete(worker.loop.create_task(main(), context=worker.vpc.copy()))
+    assert worker.events[0] < 50 * 0.03  # each step has waited for less than ten reads
 
 
 @pytest.mark.parametrize("steps", [1, 5])
-def test_tasks_that_a_socket_starts_do_not_pile_up(worker, readable, steps):
-    """An ordinary loop has 100 tasks for each step, because it runs a step of each before the next read."""
+def test_tasks_for_the_messages_of_a_socket_do_not_pile_up(worker, readable, steps):
+    """An ordinary loop has 10 tasks for each step, because it runs a step of each before the next read."""
 
     async def handle(number):
         for _ in range(steps):
+            worker.work(0.002)
             await asyncio.sleep(0)
-            worker.work(0.001)
         worker.events.append(number)
 
-    def read():
-        for _ in range(100):
+    def start_tasks():
+        for _ in range(10):
             tasks.append(worker.loop.create_task(handle(len(tasks))))
         unfinished.append(len(tasks) - len(worker.events))
-        if len(tasks) == 6_000:
-            worker.loop.remove_reader(readable)
 
     tasks, unfinished = [], []
-    worker.vpc.copy().run(worker.loop.add_reader, readable, read)
-    worker.run_until(5_999)
-    assert worker.events == list(range(6_000))
-    assert max(unfinished) < 3 * LONG_BACKLOG  # the backlog, and the steps that the last turn has scheduled
+    reading = worker.loop.create_task(read_messages(worker, readable, 300, start_tasks), context=worker.vpc)
+    worker.run_until(2_999)
+    assert reading.done()
+    assert worker.events == list(range(3_000))
+    assert (
+        max(unfinished) < 4 * MAX_GROWING_TURNS * 10
+    )  # the backlog, and the steps that a turn has scheduled
 
 
 def test_a_long_backlog_from_pods_does_not_prolong_a_turn(worker):
@@ -313,7 +342,7 @@ def test_a_long_backlog_from_pods_does_not_prolong_a_turn(worker):
         worker.loop.call_soon(note_progress)
 
     progress = []
-    for _ in range(2 * LONG_BACKLOG):
+    for _ in range(2_000):
         worker.account.call_soon(worker.work, 0.001)
     worker.account.call_soon(worker.events.append, "end")
     note_progress()

@@ -144,4 +144,5 @@ CLIENTS = [
     with_a_callback_for_each_message,
     with_a_task_for_each_message,
     with_a_future_for_each_read,
+    with_callbacks_from_task_and_socket,
 ]

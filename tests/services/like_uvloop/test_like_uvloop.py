@@ -7,12 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.harness.example_counts import scaled
-from tests.services.like_uvloop.clients import (
-    CLIENTS,
-    MESSAGE_BYTES,
-    with_a_task_for_each_message,
-    with_callbacks_from_task_and_socket,
-)
+from tests.services.like_uvloop.clients import CLIENTS
 from tests.services.like_uvloop.programs import (
     BLOCK,
     BODY,
@@ -28,8 +23,6 @@ MAX_BYTES = 384 * 1024
 """Linux doubles the sizes that we set, so both sockets hold 96 KiB, and the server has one more block: less
 than 128 KiB. A client holds at most two reads of that size.
 """
-MAX_BYTES_IN_TASKS = 1_024 * MESSAGE_BYTES
-"""The one intended difference: up to `LONG_BACKLOG` tasks that a socket has started may wait for a turn."""
 
 VPCS = st.sampled_from([0, 1])
 JOBS = st.builds(
@@ -55,20 +48,12 @@ def compare(jobs, busy_tasks):
         assert on_uvloop.peak_bytes <= MAX_BYTES
 
         assert in_vpc == on_uvloop
-        if job.client is with_a_task_for_each_message:
-            assert in_vpc.peak_bytes <= MAX_BYTES + MAX_BYTES_IN_TASKS
-        else:
-            assert in_vpc.peak_bytes <= MAX_BYTES
+        assert in_vpc.peak_bytes <= MAX_BYTES
 
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_a_long_download_beside_busy_tasks(client):
     compare([Job(client)], [BusyTask()] * 8)
-
-
-@pytest.mark.xfail(raises=AssertionError, reason="a socket's callbacks overtake those that wait for a turn")
-def test_callbacks_from_a_task_and_a_socket_keep_their_order():
-    compare([Job(with_callbacks_from_task_and_socket)], [BusyTask()] * 8)
 
 
 @settings(max_examples=scaled(100))

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from juneau.model.ids import TenantId
 from juneau.services.proxy import quotas
 from juneau.services.proxy.buffer_sizing import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
 from tests.services.proxy.proxy_network import ProxyNetwork, connect, get, opened, talk
@@ -111,3 +112,19 @@ def test_the_unread_end_of_a_response_stays_counted_until_it_is_dropped(net: Pro
 
     net.response = response(2_000_000)
     net.run(main(), on=net.blue, timeout=1000)
+
+
+def test_the_large_buffers_of_all_vpcs_have_one_limit():
+    def take_all(vpc_id):
+        pods = [quotas.Client(TenantId(vpc_id, vpc_id), f"10.0.0.{number}") for number in range(100)]
+        return [pod for pod in pods if memory.take_large(pod, LARGE_BYTES)]
+
+    # 512 MiB are 170 buffers of 3 MiB. Each VPC gets half of what is left.
+    memory = quotas.MemoryQuota()
+    taken = [take_all(vpc_id) for vpc_id in range(1, 10)]
+    assert [len(pods) for pods in taken] == [85, 42, 21, 11, 5, 3, 1, 1, 0]
+    assert memory.take(quotas.Client(TenantId(9, 9), "10.0.0.1"), CONNECTION_BYTES)  # small buffers still fit
+
+    for pod in taken[0]:
+        memory.release_large(pod, LARGE_BYTES)
+    assert len(take_all(9)) == 43

@@ -26,6 +26,7 @@ PROTECTIONS: Final = (
     declined_upgrades.BODIES,
     connections.CALLER,
     connections.OWN_SERVERS,
+    connections.CHEAP_TASKS,
     connections.END_OF_REQUESTS,
     server.STOP,
     server.LIFESPANS,

@@ -53,6 +53,12 @@ OWN_SERVERS: Final = Protection(
     {SERVER: "config"},
     _lacking_for_config_of,
 )
+REQUEST_COROUTINE: Final = "RequestResponseCycle.run_asgi"
+"""It catches all that the application raises, so `task_exits` need not wrap it."""
+CHEAP_TASKS: Final = Protection(
+    "that the task of a request needs no wrapper against `sys.exit`",
+    {H11_REQUEST: "run_asgi()", HTTPTOOLS_REQUEST: "run_asgi()"},
+)
 END_OF_REQUESTS: Final = Protection(
     "that a drain waits for open requests, and that an application notices a client that has left",
     {
@@ -117,6 +123,8 @@ def attach_caller(protocol: H11Protocol, **further_state: object) -> H11Protocol
 
 
 def _call_app(app: Any, protocol: H11Protocol, scope: Any, receive: object, send: Any) -> Awaitable[None]:
+    if scope.get("http_version") != "1.0":  # the usual case, which saves a call
+        return app(scope, receive, send)  # type: ignore[no-any-return]
     return cut_responses.call_asgi(app, protocol.transport, scope, receive, send)
 
 
@@ -145,16 +153,15 @@ class _ConnectionState(dict[str, object]):
         self._protocol = protocol
         self._lifespan = protocol.app_state
         self._further_state = further_state
+        self._of_vpc: dict[str, object] = {}
 
     def copy(self) -> dict[str, object]:
         info = self._protocol.transport.get_extra_info
-        return {
-            "pod": info("pod"),
-            "vpc": info("vpc"),
-            "storage_key": info("storage_key"),
-            **self._lifespan,
-            **self._further_state,
-        }
+        if not self._of_vpc:
+            self._of_vpc = {"vpc": info("vpc"), "storage_key": info("storage_key")}
+
+        # The Pod's labels and the lifespan's state can change while a connection is open.
+        return {"pod": info("pod"), **self._of_vpc, **self._lifespan, **self._further_state}
 
 
 # Requests

@@ -135,8 +135,13 @@ def _httptools_class(base: Any) -> type:
         def data_received(self, data: bytes) -> None:
             if len(data) > _MIN_SLICE_BYTES or self.pipeline:
                 self._parse(self._unparsed + data)
-            else:  # the usual case: one slice, and nothing waits
-                self._parse_slice(data)
+                return
+
+            # The usual case: one slice, and nothing waits. Most requests have no body to count either.
+            previous = self.cycle
+            base.data_received(self, data)
+            if self._body_bytes_due or (self.cycle is not previous and self.cycle.more_body):
+                self._count_body(previous, len(data))
 
         def on_response_complete(self) -> None:
             base.on_response_complete(self)  # this begins the next request, which will resume reading
@@ -148,7 +153,9 @@ def _httptools_class(base: Any) -> type:
             while start < len(data) and not self.pipeline:
                 found = data.find(_END_OF_HEADER, start + self._body_bytes_due + _MIN_SLICE_BYTES)
                 end = len(data) if found < 0 else found + len(_END_OF_HEADER)
-                self._parse_slice(data[start:end])
+                previous = self.cycle
+                base.data_received(self, data[start:end])
+                self._count_body(previous, end - start)
                 start = end
 
                 # After an invalid request or an upgrade to WebSocket, uvicorn drops the rest of a read.
@@ -160,14 +167,12 @@ def _httptools_class(base: Any) -> type:
             if self._unparsed:
                 self.flow.pause_reading()
 
-        def _parse_slice(self, data: bytes) -> None:
-            previous = self.cycle
-            base.data_received(self, data)
-
+        def _count_body(self, previous: object, parsed_bytes: int) -> None:
+            """Update `_body_bytes_due` after a slice. `previous` is the request before that slice."""
             if self.cycle is not previous and self.cycle.more_body:
                 self._body_bytes_due = _content_length(dict(self.cycle.scope["headers"]))
             if self._body_bytes_due:
-                self._body_bytes_due = max(0, self._body_bytes_due - len(data))
+                self._body_bytes_due = max(0, self._body_bytes_due - parsed_bytes)
 
     return PipelinedHttpTools
 
