@@ -27,9 +27,9 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 _AWAITED_WITHIN_S: Final = 1.0
-_AIOHTTP_REQUEST: Final = "RequestHandler._handle_request"
-"""The coroutine of a request in aiohttp. Only the task of its connection awaits it, and that task closes the
-connection whatever the request has raised.
+_AIOHTTP_TASKS: Final = frozenset({"RequestHandler._handle_request", "RequestHandler.start"})
+"""The coroutines of a request and of a connection in aiohttp. The second awaits the first, and closes the
+connection whatever that has raised.
 """
 
 
@@ -68,7 +68,7 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     unwrapped = {SERVE_CODE.co_qualname, REQUEST_COROUTINE}  # these catch both exceptions themselves
     if isinstance(loop, RestartingLoop):
         loop.restarts = True
-        unwrapped.add(_AIOHTTP_REQUEST)
+        unwrapped |= _AIOHTTP_TASKS
 
     def factory(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[object]:
         if type(coro) is CoroutineType:
