@@ -144,25 +144,47 @@ def test_the_slow_downloads_of_a_pod_all_complete(tmp_path):
         assert Counter(map(outcome, downloads)) == {"complete": 250}
 
 
+def start_one_by_one(tenants, start):
+    for name in VPCS:
+        for sock in tenants.sockets(name, CONNECTIONS):
+            with suppress(ConnectionError):
+                sock.connect((SHOP, 80))
+                start(sock)
+
+
+def start_on_open_connections(tenants, start):
+    for name in VPCS:
+        pool = []
+        for sock in tenants.sockets(name, CONNECTIONS):
+            with suppress(ConnectionError):
+                sock.connect((SHOP, 80))
+                pool.append(sock)
+        for sock in pool:
+            with suppress(ConnectionError):
+                start(sock)
+
+
+def start_all_at_once(tenants, start):
+    with selectors.DefaultSelector() as selector:
+        for sock in [sock for name in VPCS for sock in tenants.sockets(name, CONNECTIONS)]:
+            sock.setblocking(False)
+            sock.connect_ex((SHOP, 80))
+            selector.register(sock, selectors.EVENT_WRITE)
+        while selector.get_map():
+            for key, _ in selector.select():
+                selector.unregister(key.fileobj)
+                with suppress(ConnectionError):
+                    start(key.fileobj)
+
+
 @pytest.mark.measures
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("has_pool", [False, True], ids=["one by one", "on open connections"])
+@pytest.mark.parametrize("start_all", [start_one_by_one, start_on_open_connections, start_all_at_once])
 @pytest.mark.parametrize("kind", ["downloads", "uploads"])
-def test_stalled_connections_of_many_vpcs_leave_memory_for_another(tmp_path, kind, has_pool):
-    start = start_download if kind == "downloads" else start_upload
+def test_stalled_connections_of_many_vpcs_leave_memory_for_another(tmp_path, kind, start_all):
     with tenants_of_a_worker(tmp_path, MEMORY_MIB) as tenants:
         earlier = start_download(tenants.connect("quiet", 80), 20)
-        for name in VPCS:
-            pool = []
-            for sock in tenants.sockets(name, CONNECTIONS):
-                with suppress(ConnectionRefusedError):
-                    sock.connect((SHOP, 80))
-                    if has_pool:
-                        pool.append(sock)
-                    else:
-                        start(sock)
-            for sock in pool:
-                start(sock)
+        start_all(tenants, start_download if kind == "downloads" else start_upload)
 
         assert tenants.download("quiet", 20) == "complete"
         time.sleep(effort(test=1, bench=10))  # Pods retransmit what the worker had no room for
@@ -171,9 +193,7 @@ def test_stalled_connections_of_many_vpcs_leave_memory_for_another(tmp_path, kin
 
         # Only connections that were open before their VPC's share was full can use up the whole budget.
         metrics = scrape(tenants.lab)
-        if has_pool:
-            assert total(metrics, "failures_total", reason="tcp.out_of_memory") > 0
-        else:
+        if start_all is start_one_by_one:
             assert total(metrics, "failures_total", reason="tcp.drop.buffers_full") > 0
             assert "tcp.out_of_memory" not in metrics
         assert "tcp.unsent_quota" not in metrics

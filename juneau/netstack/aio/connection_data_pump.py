@@ -477,6 +477,10 @@ class ConnectionDataPump:
             if self.lost == LOST_WRITES:  # only once: a handler may write in a loop that never awaits
                 _log.warning("write to %r, whose connection is lost", self.conn)
             self.lost += 1
+
+            # uvicorn learns of the loss only from `connection_lost`, and a loop of sends never lets that run.
+            if not self.lost % WRITES_PER_CHECK:
+                self._let_drain_yield(0.0)
             return
 
         conn = self.conn
@@ -531,7 +535,7 @@ class ConnectionDataPump:
             self._let_drain_yield(max(0, MIN_BURST_US - elapsed_us) / SECOND)
 
     def _let_drain_yield(self, delay_s: float) -> None:
-        if self.protocol_paused or self.lost:
+        if self.protocol_paused:
             return
 
         protocol: Any = self.protocol

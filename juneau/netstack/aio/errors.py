@@ -28,6 +28,8 @@ def close_error(reason: CloseReason, what: str = "") -> OSError | None:
     normally.
     """
     if reason is CloseReason.QUOTA:
-        return OSError(errno.ENOBUFS, "too many unsent bytes (await drain), or too many stalled connections")
+        return OSError(
+            errno.ENOBUFS, "the buffers are full, because too many peers stall or a writer does not drain"
+        )
     code = _ERRNO.get(reason)
     return None if code is None else os_error(code, what)

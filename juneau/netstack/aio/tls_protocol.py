@@ -92,9 +92,16 @@ _per_thread: Final = _PerThread()
 class _SSLProtocolTransport(TlsTransport):
     """It has the name of asyncio's class, by which some programs recognise TLS."""
 
+    _closed: bool
+
+    def is_closing(self) -> bool:
+        """Python 3.11 does not count a lost connection, so that `drain` would never yield."""
+        plain = plain_transport(self)
+        return self._closed or (plain is not None and plain is not self and plain.is_closing())
+
     def close(self) -> None:
         # If asyncio's transport is closed twice, its other methods raise AttributeError from then on.
-        if self.is_closing():
+        if self._closed:
             return
         # A service's transport may know that the stream is cut, which close_notify would deny.
         reset_if_cut = getattr(plain_transport(self), "reset_if_cut", None)
@@ -289,6 +296,11 @@ class TlsProtocol(TlsInternals):
 
     def _get_write_buffer_size(self) -> int:
         return self._held + self._write_buffer_size
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if getattr(self._transport, "is_short_of_memory", False):
+            self._held = self._outgoing_high_water  # or the application would first add 512 KiB
 
     def resume_writing(self) -> None:
         self._held = 0

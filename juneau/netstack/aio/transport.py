@@ -230,6 +230,11 @@ class TcpTransport(TransportInternals):
     def get_write_buffer_size(self) -> int:
         return self._pump.buffered()
 
+    @property
+    def is_short_of_memory(self) -> bool:
+        """Whether this connection waits while the stack's buffers may have shrunk."""
+        return self._pump.conn.application_bytes > 0
+
     def get_write_buffer_limits(self) -> tuple[int, int]:
         return self._pump.low_water, self._pump.high_water
 

@@ -7,11 +7,17 @@ the budget. A further quarter is divided evenly, so that each stack has a share 
 Buffers shrink while a stack fills the first quarter of its share, and a stack whose share is full refuses new
 connections. Its open connections go on, and may use the rest of the budget. `send_quota` resets one of them
 only when the whole budget is used up.
+
+A new connection holds nothing until it stalls, so the share cannot refuse thousands that come at once. So the
+number of connections grows in one second by no more than the budget could hold. The clients of further ones
+repeat their SYN, and by then it is known whether the earlier ones stall.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+
+from juneau.netstack.types import SECOND, Micros
 
 if TYPE_CHECKING:
     from juneau.netstack.tcp.shared_state import TcpContext
@@ -19,10 +25,12 @@ if TYPE_CHECKING:
 _UNLIMITED: Final = 1 << 60
 _MIN_STACKS: Final = 16
 """The guaranteed shares are computed for at least this many stacks, because further ones may come."""
+_STALLED_BYTES: Final = 256 * 1024
+"""About what a stalled connection holds once its buffers have shrunk."""
 
 
 class MemoryBudget:
-    __slots__ = ("held", "limit", "plenty", "stacks")
+    __slots__ = ("_connections_before", "_second_ends_at", "growth", "held", "limit", "plenty", "stacks")
 
     def __init__(self, limit: int = _UNLIMITED) -> None:
         self.limit = limit
@@ -31,6 +39,23 @@ class MemoryBudget:
         self.plenty = limit // 32
         """While `held` is at most this, no buffer shrinks. Comparing with it saves computing a share."""
         self.stacks: list[TcpContext] = []
+
+        self._second_ends_at: Micros = 0
+        self._connections_before: dict[TcpContext, int] = {}  # of each stack, when this second began
+        self.growth = 0  # the connections that have opened in this second, minus those that have ended
+
+    def admits_connection(self, stack: TcpContext, now: Micros) -> bool:
+        if self.limit == _UNLIMITED:
+            return True
+        if now >= self._second_ends_at:
+            self._second_ends_at = now + SECOND
+            self._connections_before = {each: each.connection_count for each in self.stacks}
+            self.growth = 0
+        if self.growth * _STALLED_BYTES < self.limit:
+            return True
+
+        own_growth = stack.connection_count - self._connections_before.get(stack, 0)
+        return own_growth * _STALLED_BYTES < self.guaranteed
 
     def add(self, stack: TcpContext) -> None:
         self.stacks.append(stack)

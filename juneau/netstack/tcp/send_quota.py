@@ -53,8 +53,6 @@ def send_buffer(conn: TcpConnection, usual: int) -> int:
 def is_full_for(layer: TcpContext, ip: int) -> bool:
     """Return whether the remote address `ip` may open no further connection, for lack of memory."""
     budget = layer.budget
-    if budget.held <= layer.send_plenty:
-        return False
 
     # The share must be full although buffers have shrunk, and not by a few buffers from before that, or by a
     # very large write. A stalled connection with small buffers holds about as much as its application does.
@@ -87,9 +85,9 @@ def enforce_quota(conn: TcpConnection) -> None:
         is_open = conn._client is client
         longest = _longest_overrun([*client.long, conn] if is_open else client.long)
         if longest is not None:
-            _reset(longest, "tcp.unsent_quota")
+            _reset(longest)
         elif is_open and layer.send_queue_bytes > limit:
-            _reset(conn, "tcp.out_of_memory")
+            _reset(conn)
         else:
             return
 
@@ -103,9 +101,9 @@ def enforce_budget(budget: MemoryBudget) -> None:
 
         overrun = _first_overrun(stacks)
         if overrun is not None:
-            _reset(overrun, "tcp.unsent_quota")
+            _reset(overrun)
         else:
-            _reset(max(stacks[0].connections(), key=_held_by_connection), "tcp.out_of_memory")
+            _reset(max(stacks[0].connections(), key=_held_by_connection))
 
 
 def _first_overrun(stacks: list[TcpContext]) -> TcpConnection | None:
@@ -117,9 +115,12 @@ def _first_overrun(stacks: list[TcpContext]) -> TcpConnection | None:
 
 
 def _longest_overrun(connections: Iterable[TcpConnection]) -> TcpConnection | None:
-    """Return the connection with the longest send queue whose writer has ignored flow control."""
-    overruns = [conn for conn in connections if conn.snd.queue.end > conn.allowed_end and conn.snd.unacked]
-    return max(overruns, key=_held_by_connection, default=None)
+    return max(filter(_is_overrun, connections), key=_held_by_connection, default=None)
+
+
+def _is_overrun(conn: TcpConnection) -> bool:
+    """Return whether the send queue has data that its writer has added in spite of flow control."""
+    return conn.snd.queue.end > conn.allowed_end and conn.snd.unacked > 0
 
 
 # These count what a reset frees. Unread data stays until the application has read it.
@@ -133,9 +134,12 @@ def _held_by_connection(conn: TcpConnection) -> int:
     return conn.snd.unacked + conn.application_bytes
 
 
-def _reset(conn: TcpConnection, counter: str) -> None:
+def _reset(conn: TcpConnection) -> None:
     layer = conn._layer
-    layer.counters.add(counter)
+    if _is_overrun(conn):
+        layer.counters.add("tcp.unsent_quota")
+    else:
+        layer.counters.add("tcp.out_of_memory")
     output.send_reset(conn, layer.now)
     transitions.finish(conn, CloseReason.QUOTA)
     layer.on_reset_for_memory()

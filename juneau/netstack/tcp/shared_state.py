@@ -202,6 +202,10 @@ class TcpContext:
         return self._memory.held
 
     @property
+    def connection_count(self) -> int:
+        return self._memory.connections
+
+    @property
     def held_bytes(self) -> int:
         """What counts for the stack's `MemoryBudget`: received bytes, send queues, and the bytes that the
         application holds for connections that wait.
@@ -255,6 +259,8 @@ class TcpContext:
         """Count a new connection to the remote address `ip`, and return that client's usage record."""
         memory = self._memory
         memory.connections += 1
+        budget = self.budget
+        budget.growth += 1
         client = self._clients.get(ip)
         if client is None:
             client = self._clients[ip] = ClientUsage(memory)
@@ -277,6 +283,8 @@ class TcpContext:
             self._set_application_bytes(conn, 0)
         conn._client = _NO_CLIENT
         memory.connections -= 1
+        budget = self.budget
+        budget.growth -= 1
         client.connections -= 1
         if client.connections:
             return

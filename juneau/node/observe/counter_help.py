@@ -188,6 +188,7 @@ tcp.drop.connection_limit drop: a SYN or last ACK above the limit of connections
 tcp.drop.syn_queue_full drop: a SYN above the limit of half-open connections while SYN cookies are off
 tcp.drop.buffer_limit  drop: data above the limit of received bytes per VPC or Pod (buffered_bytes)
 tcp.drop.buffers_full  refused: a new connection, because stalled ones fill the buffers of the VPC or Pod
+tcp.drop.connection_burst drop: a SYN or last ACK above the new connections of all VPCs in one second
 tcp.drop.replies_full  drop before sending: a RST, because too many are queued
 tcp.drop.icmp_not_in_flight drop: an ICMP error about a segment that is not in flight
 tcp.no_connection      segments to a closed port, answered by a RST

@@ -259,10 +259,12 @@ class _FileSender(asyncio.Protocol):
         transport.set_protocol(self)
 
     async def write(self, data: bytes) -> None:
+        """Return when there is room again, so that the next block is not read and held for a slow client."""
         transport = self._transport
+        if not (self._is_lost or transport.is_closing()):
+            transport.write(data)
         while not (self._is_lost or transport.is_closing()):
             if transport.get_write_buffer_size() <= transport.get_write_buffer_limits()[1]:
-                transport.write(data)
                 return
             self._changed.clear()
             await self._changed.wait()

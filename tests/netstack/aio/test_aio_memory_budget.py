@@ -108,6 +108,7 @@ async def size_of(reader):
 
 @pytest.mark.parametrize("piece_size", [4 * KIB, 64 * KIB, MIB])
 @pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.slow
 async def test_writers_that_drain_are_not_reset_at_the_quota_of_a_client(new_vpc, tls, has_tls, piece_size):
     """With full buffers of 1 MiB, the downloads would hold more than the client's 12 MiB."""
     vpc = await new_vpc(limits=Limits(send_queue_bytes=24 * MIB), tls=tls if has_tls else None)
@@ -147,6 +148,7 @@ async def test_without_a_budget_the_limit_of_the_stack_holds_for_writers_that_al
 
 
 @pytest.mark.parametrize("verb", [b"drain", b"upload"])
+@pytest.mark.slow
 async def test_vpcs_that_stall_are_refused_and_a_quiet_vpc_makes_progress(new_vpc, verb):
     budget = MemoryBudget(BUDGET)
     quiet, *stalled = [await new_vpc(budget) for _ in range(9)]
@@ -192,6 +194,7 @@ async def test_a_full_budget_resets_the_writer_that_ignores_back_pressure_in_whi
 
 
 @pytest.mark.parametrize("verb", [b"drain", b"upload"])
+@pytest.mark.slow
 async def test_connections_that_all_stall_at_once_are_reset_in_the_largest_vpc(new_vpc, verb):
     budget = MemoryBudget(8 * MIB)
     large, small = await new_vpc(budget), await new_vpc(budget)
@@ -203,6 +206,34 @@ async def test_connections_that_all_stall_at_once_are_reset_in_the_largest_vpc(n
             assert budget.held <= 8 * MIB + 90 * 4 * KIB  # each connection may always receive 4 KiB
     await until(lambda: large.counters["tcp.out_of_memory"])  # uploads must first retransmit what was dropped
     assert small.counters["tcp.out_of_memory"] == 0
+
+
+async def test_stalled_tls_connections_hold_little_while_memory_is_short(new_vpc, tls):
+    """asyncio's TLS would take 512 KiB more for each, and the 20 would use up the budget."""
+    vpc = await new_vpc(MemoryBudget(8 * MIB), tls=tls)
+    connections = [await vpc.connect() for _ in range(20)]
+    readers = [await vpc.ask(b"drain", MIB, connection=each) for each in connections]
+    assert {await size_of(reader) for reader in readers} == {MIB}
+
+
+@pytest.mark.slow
+async def test_a_burst_of_connections_waits_but_not_those_of_a_quiet_vpc(new_vpc):
+    budget = MemoryBudget(8 * MIB)  # it could hold 32 stalled connections
+    busy, quiet = await new_vpc(budget), await new_vpc(budget)
+    clock = busy.pair.server.scheduler.clock
+    now = clock()
+    busy.pair.clock = quiet.pair.clock = lambda: now  # all segments arrive within one second
+
+    connects = asyncio.gather(*(busy.connect() for _ in range(50)))
+    await busy.settled()
+    await quiet.connect()
+    await quiet.settled()
+    assert (busy.tcp.connection_count, quiet.tcp.connection_count) == (32, 1)
+    assert busy.counters["tcp.drop.connection_burst"] >= 18
+
+    busy.pair.clock = clock
+    await connects
+    await until(lambda: busy.tcp.connection_count == 50)
 
 
 async def test_a_stack_that_leaves_the_budget_frees_its_part(new_vpc):

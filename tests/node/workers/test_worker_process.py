@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from juneau.node.workers.messages import WorkerConfig
+from juneau.node.workers.messages import Sandbox, WorkerConfig
 from juneau.node.workers.reload import Sources
 from juneau.node.workers.sandboxed.process import WorkerProcess
 from juneau.packetplane import PlaneSettings
@@ -30,7 +30,8 @@ def test_a_worker_exits_cleanly_after_the_daemon_has_exited(factory: Any) -> Non
         ours, daemon = socket.socketpair()
         daemon.close()
         _, channel = await asyncio.open_unix_connection(sock=ours)
-        process = WorkerProcess(WorkerConfig(None, None, PlaneSettings(), {}, (tap.fileno(),)), [], channel)
+        config = WorkerConfig(None, Sandbox(0, Path()), PlaneSettings(), {}, (tap.fileno(),))
+        process = WorkerProcess(config, [], channel)
         with suppress(ConnectionError):
             await channel.wait_closed()  # the first message has failed
         await process.handle(("ask", 1, "status", ()))

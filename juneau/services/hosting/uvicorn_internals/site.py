@@ -98,6 +98,8 @@ class _AsgiConnection:
             elif not message.get("more_body"):  # background tasks may follow, for which no client waits
                 is_complete = True
                 http_metrics.add_duration(site.durations, time.monotonic() - began_at)
+            elif connections.has_client_left(receive):
+                await asyncio.sleep(0)  # uvicorn's `send` would never wait again, however long the stream is
             await send(message)
 
         if site.may_linger:
