@@ -124,10 +124,7 @@ class Side(asyncio.Protocol):
         elif not self.at_eof:  # a transport repeats its EOF after `resume_reading`
             self.at_eof = True
             self._pass_on_eof()
-        return self._can_half_close()
-
-    def _can_half_close(self) -> bool:
-        return self.transport.can_write_eof()  # asyncio's TLS cannot
+        return self.transport.can_write_eof() and not self.transport.is_closing()
 
     def _pass_on_eof(self) -> None:
         other = self._open_other()
@@ -137,9 +134,9 @@ class Side(asyncio.Protocol):
         try:
             if other.sock is not None:  # its data is complete
                 reset_on_close(other.sock, False)
-            if other._can_half_close():
+            if other.transport.can_write_eof():
                 other.transport.write_eof()
-            else:
+            else:  # asyncio's TLS
                 other.transport.close()
             if other.at_eof:
                 other.transport.close()

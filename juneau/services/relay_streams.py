@@ -23,13 +23,24 @@ from juneau.netstack.aio.asyncio_internals import (
     transport_paused_by,
 )
 from juneau.netstack.aio.send_queue import unsent
-from juneau.netstack.aio.tls_protocol import LACKS_CLOSE_NOTIFY, CutRecordError, omit_close_notify
+from juneau.netstack.aio.tls_protocol import (
+    LACKS_CLOSE_NOTIFY,
+    CutRecordError,
+    allow_half_close,
+    omit_close_notify,
+)
 from juneau.services.resets import reset
 from juneau.services.tcp_handler_runner import Connection
 
 Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _DELIVERY_CHECK_S: Final = 0.1
+QUIET_S = 1.0
+"""A peer that has sent and taken nothing for this long is assumed to have finished its answer."""
+
+
+class _DroppedDataError(BrokenPipeError):
+    """A peer has sent data after the other connection has closed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +65,9 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
     Data that a reader has already received is sent first, so you may read a login before the call. If one
     peer reads slowly, TCP's flow control slows down the other peer.
 
-    If a peer closes its sending side, the other peer gets EOF and can still answer. TLS has no such
-    half-close in asyncio, so with TLS on either side an EOF ends both directions, and a later answer is lost.
+    If a peer closes its sending side, the other peer gets EOF and can still answer. Many TLS servers stop
+    answering at an EOF, so they get the EOF of a client without TLS only after 1 s without data. If an answer
+    cannot be delivered, as when a TLS peer has closed before this call, its sender gets a reset.
 
     If one connection breaks, the other is reset, so that its peer does not take a part of the data for the
     whole. The result then has the error, which is not raised. If the call is cancelled, both are reset. If
@@ -73,13 +85,14 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
     sides = _StreamSide(splice, *client), _StreamSide(splice, *upstream)
     try:
         splice.join(*sides)
+        sides[0].delays_eof = sides[1].has_tls and not sides[0].has_tls
         sides[0].count_as_activity(sides[1].progress)
         for side in sides:
             side.pass_on_earlier_data()
         for side in sides:
             side.pass_on_earlier_end()
         await splice.ended.wait()
-        if isinstance(splice.error, CutRecordError):
+        if isinstance(splice.error, CutRecordError | _DroppedDataError):
             for remaining in list(splice.sides):
                 await _deliver_rest(remaining.transport)
     finally:
@@ -123,6 +136,11 @@ class _StreamSide(Side):
         self.transport: Any = writer.transport
         super().__init__(splice, _kernel_socket(self.transport))
         self._reader = reader
+        self.has_tls = not self.transport.can_write_eof()
+        self.delays_eof = False
+        self._quiet_timer: asyncio.TimerHandle | None = None
+        self._bytes_before_end: int | None = None
+        """The bytes that had passed in both directions when the first EOF was passed on."""
         splice.sides.append(self)
 
         # A closing transport may have reported its end already, so a new protocol might never learn of it.
@@ -131,6 +149,7 @@ class _StreamSide(Side):
             self._replaced = self.transport.get_protocol()
             self.transport.set_protocol(self)
             keep_tls_data_until_read(self.transport)
+            allow_half_close(self.transport)
             if self.sock is not None:
                 reset_on_close(self.sock, True)  # also if this process dies: FIN would hide a cut upload
 
@@ -174,6 +193,18 @@ class _StreamSide(Side):
         if self._replaced is None:
             self.connection_lost(self._reader.exception())
 
+    def data_received(self, data: bytes) -> None:
+        other = self.other
+        assert other is not None
+        if other.transport.is_closing():
+            self._splice.error = self._splice.error or _DroppedDataError(
+                errno.EPIPE, _DroppedDataError.__doc__
+            )
+            self._splice.ended.set()
+        else:
+            self.forwarded_bytes += len(data)
+            other.transport.write(data)
+
     def pause_writing(self) -> None:
         super().pause_writing()
         if self._replaced is not None:
@@ -185,7 +216,7 @@ class _StreamSide(Side):
             self._replaced.resume_writing()
 
     def eof_received(self) -> bool:
-        if self.sock is not None and not self._can_half_close():
+        if self.sock is not None and not self.transport.can_write_eof():
             reset_on_close(self.sock, False)  # TLS closes the connection now, and its peer has ended in order
         if self.other is not None and self.transport.get_extra_info(LACKS_CLOSE_NOTIFY):
             omit_close_notify(self.other.transport)  # so the other peer can judge as on a direct connection
@@ -198,29 +229,67 @@ class _StreamSide(Side):
             self.transport.abort()
         return keeps_open
 
+    def _pass_on_eof(self) -> None:
+        other = self.other
+        assert isinstance(other, _StreamSide)
+        if other.at_eof and other.transport.is_closing():
+            self.transport.close()
+        elif self.delays_eof and not other.at_eof:
+            other._when_quiet(self._pass_on_eof_now)
+        else:
+            self._pass_on_eof_now()
+
+    def _pass_on_eof_now(self) -> None:
+        assert isinstance(self.other, _StreamSide)
+        if self._bytes_before_end is None:
+            passed_bytes = self.forwarded_bytes + self.other.forwarded_bytes
+            self._bytes_before_end = self.other._bytes_before_end = passed_bytes
+        super()._pass_on_eof()
+
+    def _when_quiet(self, action: Callable[[], object], before: object = None) -> None:
+        """Call `action` once this side's peer has been quiet for QUIET_S, unless its connection is lost."""
+        activity = self.forwarded_bytes, self.progress()
+        if activity == before and (self.transport.is_closing() or self.transport.is_reading()):
+            action()
+            return
+        if self._quiet_timer is not None:
+            self._quiet_timer.cancel()
+        self._quiet_timer = asyncio.get_running_loop().call_later(QUIET_S, self._when_quiet, action, activity)
+
     def connection_lost(self, exc: BaseException | None) -> None:
+        other = self.other
+        assert isinstance(other, _StreamSide)
+        if self._quiet_timer is not None:
+            self._quiet_timer.cancel()
+
         error = exc
         if isinstance(exc, ConnectionError) and self._has_completed_tls():
             error = None  # many peers close without reading our close_notify, and their kernel resets then
         elif exc is None and not self.at_eof:
             if is_uvloop_tls(self.transport):
                 super().eof_received()  # unlike asyncio, uvloop does not report a FIN without close_notify
-            elif self.other is not None and not self.other.at_eof:
+            elif not other.at_eof:
                 error = ConnectionAbortedError(errno.ECONNABORTED, "other code has closed the connection")
 
-        super().connection_lost(error)
+        if error is None and self.at_eof and not other.at_eof and not other.transport.is_closing():
+            # TLS has closed both directions at one EOF. If the other peer still answers, that is an error.
+            self._splice.sides.remove(self)
+            other.transport.resume_reading()
+            other._when_quiet(other.transport.close)
+        else:
+            super().connection_lost(error)
         if self._replaced is not None:
             self._replaced.connection_lost(exc)  # type: ignore[arg-type]
 
     def _has_completed_tls(self) -> bool:
-        """Return whether this side has TLS, which one of the two peers has ended in order, and whether all
-        data for this side's peer was handed to TCP.
+        """Return whether this side has TLS, one of the two peers has ended in order, no data has passed since
+        then, and all data for this side's peer was handed to TCP.
         """
         assert self.other is not None
-        if self._can_half_close() or is_tls_blocked(self.transport):
+        if not self.has_tls or is_tls_blocked(self.transport):
             return False
-        was_closed_by_us = self.other.at_eof and self._replaced is not None
-        return self.at_eof or was_closed_by_us
+        has_ended = self.at_eof or (self.other.at_eof and self._replaced is not None)
+        return has_ended and self._bytes_before_end == self.forwarded_bytes + self.other.forwarded_bytes
 
 
 def _kernel_socket(transport: asyncio.BaseTransport) -> Any:

@@ -309,6 +309,7 @@ class TlsInternals(sslproto.SSLProtocol):
     _control_app_writing: Callable[[], None]
     _control_ssl_reading: Callable[[], None]
     _do_read: Callable[[], None]
+    _do_read__copied: Callable[[], None]
     _do_shutdown: Callable[[], None]
     _do_write: Callable[[], None]
     _eof_received: bool

@@ -6,7 +6,8 @@ receive buffer, and data passes the BIOs one record at a time. The rest waits in
 The records of a write reach the transport together, and without a further copy.
 
 The handshake and errors are asyncio's. The end of a connection differs where asyncio would lose data or
-hide a loss: see `eof_received`, `_do_shutdown` and `_check_shutdown_timeout`.
+hide a loss: see `eof_received`, `_do_shutdown` and `_check_shutdown_timeout`. asyncio also ends both directions
+with one close_notify. After `allow_half_close`, each direction ends by itself, as in RFC 8446, 6.1.
 
 No quota would count the memory of asyncio's buffers, so one VPC could use up a worker's memory. With bounded
 buffers, a limit on the number of connections is enough. The limit of 4,096 for each VPC is more than fitted
@@ -105,6 +106,22 @@ class _SSLProtocolTransport(TlsTransport):
         else:
             super().close()
 
+    def can_write_eof(self) -> bool:
+        return getattr(tls_protocol_of(self), "_half_closes", False)
+
+    def write_eof(self) -> None:
+        if not self.can_write_eof():
+            raise NotImplementedError
+        tls_protocol_of(self).write_eof()
+
+
+def allow_half_close(transport: asyncio.BaseTransport) -> None:
+    """Give this open TLS transport a `write_eof`, and keep it open after its peer's EOF. Other transports stay
+    as they are.
+    """
+    if isinstance(transport, _SSLProtocolTransport):
+        tls_protocol_of(transport)._half_closes = True
+
 
 def omit_close_notify(transport: asyncio.BaseTransport) -> None:
     """Let a later `close` of this TLS transport end with FIN alone. Other transports stay as they are."""
@@ -127,6 +144,9 @@ class TlsProtocol(TlsInternals):
     """Whether the program has chosen `ssl_shutdown_timeout`."""
     _omits_close_notify = False
     _aborts_on_close = False
+    _half_closes = False
+    _has_close_notify = False
+    """Whether the peer has half-closed with close_notify."""
     _has_sent_fin = False
     _takes_pieces = False
     """Whether the transport's `writelines` can be trusted. That of asyncio's own sockets has no flow control
@@ -192,13 +212,23 @@ class TlsProtocol(TlsInternals):
                 piece = self._sslobj.read(PIECE)
             except SSLWantReadError:
                 continue
+            except SSLZeroReturnError:  # close_notify, after our own
+                piece = b""
+            except SSLError:
+                if not self._has_sent_fin:
+                    raise
+                piece = b""  # a strict peer answers a FIN without close_notify with an alert
+                self._extra[LACKS_CLOSE_NOTIFY] = True
             if not piece:  # close_notify
                 has_ended = True
                 break
             pieces.append(piece)
         if pieces:
             self._app_protocol.data_received(b"".join(pieces))
-        if has_ended:
+        if has_ended and self._half_closes:
+            self._has_close_notify = True
+            self._app_protocol.eof_received()
+        elif has_ended:
             self._call_eof_received()
             self._start_shutdown()
 
@@ -315,8 +345,26 @@ class TlsProtocol(TlsInternals):
                     CutRecordError(errno.ECONNRESET, "the stream has ended inside a TLS record")
                 )
                 return True
-            self._extra[LACKS_CLOSE_NOTIFY] = True
+            if not self._has_close_notify:
+                self._extra[LACKS_CLOSE_NOTIFY] = True
+            if self._half_closes:
+                self._eof_received = True
+                self._app_protocol.eof_received()
+                return True
         return super().eof_received()
+
+    def write_eof(self) -> None:
+        if self._omits_close_notify:
+            self._send_fin()
+            return
+
+        # `unwrap` goes on to read the peer's close_notify, and would take data before that for an error.
+        self._deliver_decrypted()
+        unread = self._incoming.read()
+        with suppress(SSLWantReadError):
+            self._sslobj.unwrap()
+        self._incoming.write(unread)
+        self._process_outgoing()
 
     def _has_unread(self) -> bool:
         return bool(self._incoming.pending or self._sslobj.pending())
@@ -325,6 +373,18 @@ class TlsProtocol(TlsInternals):
         super()._do_read()
         if self._is_fin_pending and self._state is TLS_OPEN:
             self.eof_received()
+
+    def _do_read__copied(self) -> None:
+        if self._half_closes:
+            self._deliver_decrypted()
+            self._deliver(memoryview(b""))
+        else:
+            super()._do_read__copied()
+
+    def _deliver_decrypted(self) -> None:
+        """Deliver the rest of a record of which a BufferedProtocol has taken only a part."""
+        if self._sslobj.pending():
+            self._app_protocol.data_received(self._sslobj.read(PIECE))
 
     def _do_shutdown(self) -> None:
         """Send close_notify, and discard data that arrives before the peer's close_notify.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from juneau.base.asyncio_helpers import until
-from juneau.services import Relayed, relay
+from juneau.services import Relayed, relay, relay_streams
 from tests.netstack.aio.aio_backends import JuneauBackend, KernelBackend, addr_of
 
 DATA = os.urandom(3_000_000)
@@ -49,6 +49,11 @@ class Proxy(NamedTuple):
 
     def start(self):
         return asyncio.create_task(relay(self.of_client, self.of_upstream))
+
+
+@pytest.fixture(autouse=True)
+def short_quiet_time(monkeypatch):
+    monkeypatch.setattr(relay_streams, "QUIET_S", 0.02)
 
 
 @pytest.fixture(params=["stack-kernel", "stack-stack", "kernel-kernel"])

@@ -63,10 +63,12 @@ class Transfer:
 
     @property
     def has_answer(self):
-        """Whether the receiver answers the data. TLS in asyncio cannot do that after a half-close."""
+        """Whether the receiver answers the data. After a half-close with TLS, only `relay` can pass that on."""
         if self.framing:
             return self.is_upload and self.ending == "stays"
-        return self.ending == "half-closes" and not (self.client_tls or self.server_tls)
+        return self.ending == "half-closes" and (
+            self.way == "relay" or not (self.client_tls or self.server_tls)
+        )
 
     @property
     def read_size(self):
@@ -191,6 +193,7 @@ class Run:
         self.received = None
         self.answer = None
         self._is_connected = False
+        self._has_first_byte = False
 
     async def client(self):
         transfer = self.transfer
@@ -286,6 +289,9 @@ class Run:
         await connection.send(self._message(head))
         if transfer.is_abandoned or not transfer.is_complete:  # or the service might never connect
             await self._until(lambda: self._is_connected)
+        if transfer.has_answer and not transfer.framing and (transfer.client_tls or transfer.server_tls):
+            # Until `relay` is called, close_notify closes both directions.
+            await self._until(lambda: self._has_first_byte)
         await connection.end(transfer.ending)
         if transfer.ending == "drain ends":
             self.place.end_drain()
@@ -334,6 +340,7 @@ class Run:
             piece = await connection.receive(transfer.read_size)
             if not piece:
                 return
+            self._has_first_byte = True
             yield piece
 
     async def _body(self, pieces, role):

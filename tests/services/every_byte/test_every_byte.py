@@ -80,12 +80,14 @@ def transfers(draw, way, *, may_end_drain):
     around_a_buffer = st.builds(int.__add__, st.sampled_from(BUFFER_SIZES), st.integers(-100, 100))
     large = st.integers(1, 50).map(lambda count: count * 100_000)
     size = draw(st.integers(0, 2000) | around_a_buffer | large)
+    if ending == "service raises" or (way, ending) == ("relay", "half-closes"):
+        size = max(size, 1)  # the first byte shows that both peers are connected
     return Transfer(
         way,
         is_upload,
         client_tls,
         server_tls,
-        size=max(size, ending == "service raises"),  # it raises after a byte, when both peers are connected
+        size=size,
         framing=framing,
         ending=ending,
         long_pauses=tuple(draw(st.lists(st.sampled_from([0, 0.1, 0.5, 0.8, 0.99]), max_size=3))),
@@ -272,6 +274,10 @@ KNOWN_LOSSES = {
         for way in ("relay", "streams")
         for is_upload in (False, True)
         for ending in ("dies in a record", "omits close_notify")
+    ],
+    "an answer after a half-close with TLS": [
+        Transfer("relay", is_upload, client_tls, server_tls, size=100_000, ending="half-closes")
+        for is_upload, client_tls, server_tls in product((False, True), repeat=3)
     ],
     "a reused buffer": [Transfer("own reader", is_upload=True, size=100_000)],
 }
