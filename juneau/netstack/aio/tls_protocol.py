@@ -6,8 +6,8 @@ receive buffer, and data passes the BIOs one record at a time. The rest waits in
 The records of a write reach the transport together, and without a further copy.
 
 The handshake and errors are asyncio's. The end of a connection differs where asyncio would lose data or
-hide a loss: see `eof_received`, `_do_shutdown` and `_check_shutdown_timeout`. asyncio also ends both directions
-with one close_notify. After `allow_half_close`, each direction ends by itself, as in RFC 8446, 6.1.
+hide a loss: see `eof_received`, `_do_shutdown` and `_check_shutdown_timeout`. asyncio also ends both
+directions with one close_notify. After `allow_half_close`, each ends by itself, as in RFC 8446, 6.1.
 
 No quota would count the memory of asyncio's buffers, so one VPC could use up a worker's memory. With bounded
 buffers, a limit on the number of connections is enough. The limit of 4,096 for each VPC is more than fitted
@@ -116,8 +116,8 @@ class _SSLProtocolTransport(TlsTransport):
 
 
 def allow_half_close(transport: asyncio.BaseTransport) -> None:
-    """Give this open TLS transport a `write_eof`, and keep it open after its peer's EOF. Other transports stay
-    as they are.
+    """Give this open TLS transport a `write_eof`, and keep it open after its peer's EOF. Other transports
+    stay as they are.
     """
     if isinstance(transport, _SSLProtocolTransport):
         tls_protocol_of(transport)._half_closes = True

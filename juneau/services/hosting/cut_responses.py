@@ -26,8 +26,9 @@ _App: TypeAlias = Callable[..., Awaitable[None]]
 
 def patch_libraries() -> None:
     """Patch hypercorn and aiohttp for the rest of the process. uvicorn's connections use `call_asgi`."""
-    patch_for_services({"hypercorn.asyncio.tcp_server": [("TCPServer", "run", _hypercorn_run)]})
-    ImportPatches({"aiohttp.web_protocol": _aiohttp_patches}).apply_permanently()
+    protection = "that a client of HTTP/1.0 notices a cut response"
+    patch_for_services({"hypercorn.asyncio.tcp_server": [("TCPServer", "run", _hypercorn_run)]}, protection)
+    ImportPatches({"aiohttp.web_protocol": _aiohttp_patches}, protection).apply_permanently()
 
 
 # ASGI, and with it WSGI

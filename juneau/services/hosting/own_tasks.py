@@ -44,7 +44,9 @@ def _patch_anyio(backend: Any) -> Iterator[Patch]:
     yield backend.AsyncIOBackend, "run_sync_in_worker_thread", with_limiter_of_vpc
 
 
-ANYIO_SEES_ALL: Final = ImportPatches({"anyio._backends._asyncio": _patch_anyio})
+ANYIO_SEES_ALL: Final = ImportPatches(
+    {"anyio._backends._asyncio": _patch_anyio}, "that each VPC has its own share of anyio's threads"
+)
 """A patch that lets anyio see all tasks of the event loop. anyio ties its worker threads to the loop's main
 task. If it could not find that task, it would start a thread for each request. It also installs
 `anyio_threads`.

@@ -45,7 +45,7 @@ async def start_lifespan(owner: object, app: object, startup: Hook, shutdown: Ho
     return end
 
 
-def patch_for_services(patches: MethodPatches) -> None:
+def patch_for_services(patches: MethodPatches, protection: str = "") -> None:
     """Apply the patches for the rest of the process, also to modules that are imported later. They do not
     affect code that belongs to no service.
     """
@@ -54,7 +54,7 @@ def patch_for_services(patches: MethodPatches) -> None:
         for owner, name, new in patches[module.__name__]:
             yield getattr(module, owner), name, partial(_only_for_services, new=new)
 
-    ImportPatches(dict.fromkeys(patches, patches_of)).apply_permanently()
+    ImportPatches(dict.fromkeys(patches, patches_of), protection).apply_permanently()
 
 
 def _only_for_services(real: Method, new: Method) -> Method:

@@ -39,7 +39,7 @@ def prepare(
     undo.callback(_STATE.override(None if state is None else os.fspath(state)))
     undo.enter_context(_STANDARD_LIBRARY)
     undo.enter_context(own_tasks.ANYIO_SEES_ALL)
-    undo.enter_context(_AIOHTTP)
+    undo.enter_context(web_servers.AIOHTTP_YIELDS)
     if hides_arguments:
         undo.callback(_ARGUMENTS.override(sys.argv[:1]))
     if patches_sockets:
@@ -109,6 +109,5 @@ _STANDARD_LIBRARY: Final = ImportPatches(
         "socketserver": _patch_socketserver,
     }
 )
-_AIOHTTP: Final = ImportPatches({"aiohttp.http_writer": web_servers.patch_aiohttp_writer})
 _STATE: Final = _Setting(lambda: os.environ.get(STATE_VARIABLE), _set_state)
 _ARGUMENTS: Final = _Setting(lambda: sys.argv, lambda value: setattr(sys, "argv", value))

@@ -9,9 +9,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from juneau.base.import_patches import Patch
+from juneau.base.import_patches import ImportPatches, Patch
 from juneau.netstack.aio.cpu_account import yield_if_turn_is_over
 from juneau.netstack.aio.server import ProtocolFactory
 
@@ -31,7 +31,7 @@ def reset_failed_django_setup() -> None:
     registry._lock.release()
 
 
-def patch_aiohttp_writer(module: Any) -> Iterator[Patch]:
+def _patch_aiohttp_writer(module: Any) -> Iterator[Patch]:
     """Let other VPCs run between the parts of a streamed body. aiohttp waits only after each 64 KiB."""
 
     def replace(real: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
@@ -43,6 +43,11 @@ def patch_aiohttp_writer(module: Any) -> Iterator[Patch]:
         return write
 
     yield module.StreamWriter, "write", replace
+
+
+AIOHTTP_YIELDS: Final = ImportPatches(
+    {"aiohttp.http_writer": _patch_aiohttp_writer}, "that other VPCs run during a streamed response"
+)
 
 
 def is_idle_in_aiohttp(connection: web.RequestHandler) -> bool:

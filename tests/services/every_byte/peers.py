@@ -63,7 +63,7 @@ class Transfer:
 
     @property
     def has_answer(self):
-        """Whether the receiver answers the data. After a half-close with TLS, only `relay` can pass that on."""
+        """Whether the receiver answers the data. After a half-close with TLS, only `relay` delivers that."""
         if self.framing:
             return self.is_upload and self.ending == "stays"
         return self.ending == "half-closes" and (

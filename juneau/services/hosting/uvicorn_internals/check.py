@@ -19,6 +19,7 @@ from juneau.services.hosting.uvicorn_internals import (
 from juneau.services.hosting.uvicorn_internals.protections import report_missing
 
 PROTECTIONS: Final = (
+    pipelining.OF_CONFIG,
     pipelining.WITH_H11,
     pipelining.WITH_HTTPTOOLS,
     header_limit.WITH_H11,

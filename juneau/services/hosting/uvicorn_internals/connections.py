@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from juneau.netstack.aio.server import ProtocolFactory
 from juneau.services.hosting import cut_responses
-from juneau.services.hosting.uvicorn_internals import pipelining
+from juneau.services.hosting.uvicorn_internals import lingering_close, pipelining
 from juneau.services.hosting.uvicorn_internals.protections import (
     H11_PROTOCOL,
     H11_REQUEST,
@@ -49,7 +49,7 @@ CALLER: Final = Protection(
     {H11_PROTOCOL: _OF_PROTOCOL, HTTPTOOLS_PROTOCOL: _OF_PROTOCOL},
 )
 OWN_SERVERS: Final = Protection(
-    "the callers and the limit on pipelined requests, for all applications but that of a VpcService",
+    "the callers and the limits on requests, for all applications but that of a VpcService",
     {SERVER: "config"},
     _lacking_for_config_of,
 )
@@ -92,12 +92,12 @@ def app_of(factory: ProtocolFactory) -> object:
 
 
 def with_pod_state(factory: ProtocolFactory) -> ProtocolFactory:
-    """Return a protocol factory whose connections have flow control, and give the application the calling Pod
+    """Return a protocol factory whose connections have our limits, and give the application the calling Pod
     in `scope["state"]["pod"]`. An ASGI application needs this because it sees no transport.
     """
     config = _config_of(factory)
     if config is not None:
-        pipelining.add_flow_control(config)
+        pipelining.add_limits(config)
     # The other protocols have the same attributes.
     return lambda: attach_caller(cast("H11Protocol", factory()))
 
@@ -113,7 +113,8 @@ def attach_caller(protocol: H11Protocol, **further_state: object) -> H11Protocol
         protocol.app_state = _ConnectionState(protocol, further_state)
 
     if hasattr(protocol, "app"):
-        protocol.app = partial(_call_app, protocol.app, protocol)
+        may_linger = lingering_close.LINGERING.is_possible and hasattr(protocol, "cycle")
+        protocol.app = partial(_call_app, protocol.app, protocol, may_linger)
 
     config = getattr(protocol, "config", None)
     loses_context = _always_empties_context() or getattr(config, "reset_contextvars", False)
@@ -122,7 +123,11 @@ def attach_caller(protocol: H11Protocol, **further_state: object) -> H11Protocol
     return protocol
 
 
-def _call_app(app: Any, protocol: H11Protocol, scope: Any, receive: object, send: Any) -> Awaitable[None]:
+def _call_app(
+    app: Any, protocol: H11Protocol, may_linger: bool, scope: Any, receive: object, send: Any
+) -> Awaitable[None]:
+    if may_linger and protocol.cycle.more_body:
+        lingering_close.enable(protocol)
     if scope.get("http_version") != "1.0":  # the usual case, which saves a call
         return app(scope, receive, send)  # type: ignore[no-any-return]
     return cut_responses.call_asgi(app, protocol.transport, scope, receive, send)

@@ -1,7 +1,8 @@
-"""uvicorn's HTTP/1.1 for ASGI applications, with a limit on the request's header.
+"""A limit on a request's header, for each HTTP/1.1 server of uvicorn. `pipelining` applies it.
 
 httptools keeps a header of any size, so one tenant could fill the worker's memory. h11 has a limit, but
-uvicorn answers 400 above it. With these classes, both answer 431 (RFC 6585, 5).
+uvicorn answers 400 above it. With these classes, both answer 431 (RFC 6585, 5), and both obey uvicorn's
+option `h11_max_incomplete_event_size`.
 
 h11, which also parses for WSGI, checks the size only between two reads. So it may accept a header that is up
 to 256 KiB above the limit.
@@ -9,9 +10,7 @@ to 256 KiB above the limit.
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from functools import cache
 from typing import Any, Final
 
 from juneau.services.hosting.uvicorn_internals.protections import (
@@ -20,7 +19,6 @@ from juneau.services.hosting.uvicorn_internals.protections import (
     HTTPTOOLS_PROTOCOL,
     HTTPTOOLS_REQUEST,
     Protection,
-    has_httptools,
 )
 
 _FOR_REFUSAL: Final = "send_400_response() cycle logger loop timeout_keep_alive_task transport"
@@ -51,10 +49,7 @@ class _TooLarge(Exception):
 
 def uvicorn_options(parser: str = "auto", max_bytes: int = DEFAULT_BYTES) -> dict[str, Any]:
     """Return the arguments of `uvicorn.Config` that select this parser, with a limit."""
-    if parser == "h11" or (parser == "auto" and not has_httptools()):
-        http = h11_class() if WITH_H11.is_possible else "h11"
-        return {"http": http, "h11_max_incomplete_event_size": max_bytes}
-    return {"http": _httptools_class(max_bytes) if WITH_HTTPTOOLS.is_possible else "httptools"}
+    return {"http": parser, "h11_max_incomplete_event_size": max_bytes}
 
 
 def _refuse(protocol: Any) -> None:
@@ -73,11 +68,10 @@ def _refuse(protocol: Any) -> None:
     protocol.timeout_keep_alive_task = protocol.loop.call_later(_LINGER_S, transport.close)
 
 
-@cache
-def h11_class() -> type[asyncio.Protocol]:
-    from uvicorn.protocols.http.h11_impl import H11Protocol
+def limiting_h11(base: Any) -> type:
+    """Return a subclass of this `H11Protocol`, or the class itself if the patch does not fit."""
 
-    class LimitedH11(H11Protocol):
+    class LimitedH11(base):  # type: ignore[misc]
         is_refused = False
 
         def data_received(self, data: bytes) -> None:
@@ -90,16 +84,15 @@ def h11_class() -> type[asyncio.Protocol]:
             else:
                 super().send_400_response(msg)
 
-    return LimitedH11
+    chosen: type = LimitedH11 if WITH_H11.is_possible else base
+    return chosen
 
 
-@cache
-def _httptools_class(max_bytes: int) -> type[asyncio.Protocol]:
-    from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
-
+def limiting_httptools(base: Any, max_bytes: int) -> type:
+    """Return a subclass of this `HttpToolsProtocol`, or the class itself if the patch does not fit."""
     max_fields = max(max_bytes, DEFAULT_BYTES) // _BYTES_PER_FIELD
 
-    class LimitedHttpTools(HttpToolsProtocol):
+    class LimitedHttpTools(base):  # type: ignore[misc]
         """The methods for each request name their base class, which is faster than `super`."""
 
         is_refused = False
@@ -110,7 +103,7 @@ def _httptools_class(max_bytes: int) -> type[asyncio.Protocol]:
             if self.is_refused:
                 return
             self._pending_bytes += len(data)
-            HttpToolsProtocol.data_received(self, data)
+            base.data_received(self, data)
 
             if self.is_refused or self._pending_bytes > max_bytes or len(self.headers or ()) > max_fields:
                 _refuse(self)
@@ -124,11 +117,11 @@ def _httptools_class(max_bytes: int) -> type[asyncio.Protocol]:
                 self.is_refused = True
                 raise _TooLarge  # stops the parser
             self._pending_bytes = 0
-            HttpToolsProtocol.on_headers_complete(self)
+            base.on_headers_complete(self)
 
         def on_body(self, body: bytes) -> None:
             self._pending_bytes = 0
-            HttpToolsProtocol.on_body(self, body)
+            base.on_body(self, body)
 
         def send_400_response(self, msg: str) -> None:
             if not self.is_refused:
@@ -139,4 +132,5 @@ def _httptools_class(max_bytes: int) -> type[asyncio.Protocol]:
                 len(name) + len(b": \r\n") + len(value) for name, value in self.headers
             )
 
-    return LimitedHttpTools
+    chosen: type = LimitedHttpTools if WITH_HTTPTOOLS.is_possible else base
+    return chosen

@@ -13,10 +13,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import cache, partial
-from pkgutil import resolve_name
 from typing import Any, Final
 
-from juneau.services.hosting.uvicorn_internals import declined_upgrades
+from juneau.services.hosting.uvicorn_internals import declined_upgrades, header_limit
 from juneau.services.hosting.uvicorn_internals.protections import (
     CONFIG,
     H11_PROTOCOL,
@@ -24,16 +23,18 @@ from juneau.services.hosting.uvicorn_internals.protections import (
     HTTPTOOLS_PROTOCOL,
     HTTPTOOLS_REQUEST,
     Protection,
-    has_httptools,
     report_missing,
 )
 
 _WHAT: Final = "the limit on the memory that a client's pipelined requests take"
 _FLOW_CONTROL: Final = "uvicorn.protocols.http.flow_control:FlowControl"
+OF_CONFIG: Final = Protection(
+    "the limits on the size of a request's header, and on pipelined requests",
+    {CONFIG: "h11_max_incomplete_event_size http_protocol_class"},
+)
 WITH_H11: Final = Protection(
     f"{_WHAT}, with h11",
     {
-        CONFIG: "http_protocol_class",
         H11_PROTOCOL: "handle_events() on_response_complete() conn cycle flow",
         H11_REQUEST: "more_body",
         _FLOW_CONTROL: "resume_reading() read_paused",
@@ -43,7 +44,6 @@ WITH_H11: Final = Protection(
 WITH_HTTPTOOLS: Final = Protection(
     f"{_WHAT}, with httptools",
     {
-        CONFIG: "http_protocol_class",
         HTTPTOOLS_PROTOCOL: "on_response_complete() connections cycle flow pipeline transport",
         HTTPTOOLS_REQUEST: "more_body scope",
         _FLOW_CONTROL: "pause_reading() resume_reading()",
@@ -58,41 +58,51 @@ _END_OF_HEADER: Final = b"\r\n\r\n"
 _MAX_LENGTH_DIGITS: Final = 20  # of 2**64
 
 
-def add_flow_control(config: Any) -> None:
-    """Let a loaded `uvicorn.Config` make connections that have flow control. A second call does nothing."""
-    if not (WITH_H11.is_possible or WITH_HTTPTOOLS.is_possible):
+def add_limits(config: Any) -> None:
+    """Let a loaded `uvicorn.Config` make connections that have flow control and a limit on headers. A second
+    call does nothing.
+    """
+    if not OF_CONFIG.is_possible:
         return
     create = config.http_protocol_class
+    header_bytes = config.h11_max_incomplete_event_size or header_limit.DEFAULT_BYTES
     if isinstance(create, type):
-        config.http_protocol_class = _limited_class(create)
+        config.http_protocol_class = _limited_class(create, header_bytes)
     elif getattr(create, "func", None) is not _create_limited:
-        config.http_protocol_class = partial(_create_limited, create)
+        config.http_protocol_class = partial(_create_limited, create, header_bytes)
 
 
-def _create_limited(create: Callable[..., asyncio.Protocol], *args: Any, **kwargs: Any) -> asyncio.Protocol:
-    """Call a program's own factory of protocols. Only its result shows which class needs the flow control."""
+def _create_limited(
+    create: Callable[..., asyncio.Protocol], header_bytes: int, *args: Any, **kwargs: Any
+) -> asyncio.Protocol:
+    """Call a program's own factory of protocols. Only its result shows which class needs the limits."""
     protocol = create(*args, **kwargs)
     original: type = type(protocol)
-    limited = _limited_class(original)
+    limited = _limited_class(original, header_bytes)
     if limited is not original:
         protocol.__class__ = limited  # this slows down each access to an attribute
     return protocol
 
 
 @cache
-def _limited_class(original: type) -> type:
-    if any(each.__module__ == __name__ for each in original.__mro__):  # it is limited already
-        return original
-    may_be_httptools = has_httptools() and WITH_HTTPTOOLS.is_possible
-    if may_be_httptools and issubclass(original, resolve_name(HTTPTOOLS_PROTOCOL)):
-        return _httptools_class(declined_upgrades.keeping_bodies(original))
-    if WITH_H11.is_possible and issubclass(original, resolve_name(H11_PROTOCOL)):
-        return _h11_class(original)
+def _limited_class(original: type, header_bytes: int) -> type:
+    if any(each.__module__ in (__name__, header_limit.__name__) for each in original.__mro__):
+        return original  # it is limited already
+    if _is_subclass(original, HTTPTOOLS_PROTOCOL):
+        limited = declined_upgrades.keeping_bodies(header_limit.limiting_httptools(original, header_bytes))
+        return _httptools_class(limited) if WITH_HTTPTOOLS.is_possible else limited
+    if _is_subclass(original, H11_PROTOCOL):
+        limited = header_limit.limiting_h11(original)
+        return _h11_class(limited) if WITH_H11.is_possible else limited
 
     if original.__module__.startswith("uvicorn."):  # a program's own protocol is the program's matter
         cause = f"a server uses {original.__name__}, which juneau cannot patch"
-        report_missing(_WHAT, cause, "choose another parser with uvicorn's option `http`")
+        report_missing(OF_CONFIG.what, cause, "choose another parser with uvicorn's option `http`")
     return original
+
+
+def _is_subclass(cls: type, place: str) -> bool:
+    return any(f"{each.__module__}:{each.__name__}" == place for each in cls.__mro__)
 
 
 def _set_backlog(flow: Any, size: int) -> None:

@@ -100,8 +100,6 @@ class _AsgiConnection:
                 http_metrics.add_duration(site.durations, time.monotonic() - began_at)
             await send(message)
 
-        if site.may_linger:
-            lingering_close.enable(self._protocol)
         task = asyncio.current_task()
         site.sends[task] = send
         try:
@@ -136,8 +134,7 @@ class UvicornSite(Site):
         """
         super().__init__(service)
         self._config = config
-        pipelining.add_flow_control(config)
-        self.may_linger = lingering_close.LINGERING.is_possible
+        pipelining.add_limits(config)
         self._lifespan_state = lifespan_state
         self.sends = sends
         self._state = _state_class()()

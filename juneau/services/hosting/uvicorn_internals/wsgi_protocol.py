@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from juneau.services.hosting.uvicorn_internals import header_limit, lingering_close
+from juneau.services.hosting.uvicorn_internals import lingering_close
 from juneau.services.hosting.uvicorn_internals.protections import H11_PROTOCOL, H11_REQUEST, Protection
 
 AS_GUNICORN: Final = Protection(
@@ -86,7 +86,7 @@ def _protocol_class() -> type[asyncio.Protocol]:
 
     buffer_class = _buffer_class()
     may_linger = lingering_close.LINGERING.is_possible
-    base: Any = header_limit.h11_class() if header_limit.WITH_H11.is_possible else H11Protocol
+    base: Any = H11Protocol
 
     class WsgiProtocol(base):  # type: ignore[misc]
         _has_eof = False
