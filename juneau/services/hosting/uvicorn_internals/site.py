@@ -102,8 +102,6 @@ class _AsgiConnection:
                 await asyncio.sleep(0)  # uvicorn's `send` would never wait again, however long the stream is
             await send(message)
 
-        if site.may_linger:
-            lingering_close.enable(self._protocol)
         task = asyncio.current_task()
         site.sends[task] = send
         try:
@@ -138,8 +136,7 @@ class UvicornSite(Site):
         """
         super().__init__(service)
         self._config = config
-        pipelining.add_flow_control(config)
-        self.may_linger = lingering_close.LINGERING.is_possible
+        pipelining.add_limits(config)
         self._lifespan_state = lifespan_state
         self.sends = sends
         self._state = _state_class()()
