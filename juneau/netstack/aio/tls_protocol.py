@@ -113,7 +113,7 @@ class _SSLProtocolTransport(TlsTransport):
         else:
             super().close()
 
-    def can_write_eof(self) -> bool:
+    def can_write_eof(self) -> bool:  # type: ignore[override]
         return getattr(tls_protocol_of(self), "_half_closes", False)
 
     def write_eof(self) -> None:
