@@ -12,6 +12,8 @@ from starlette.applications import Starlette
 from starlette.responses import StreamingResponse
 from starlette.routing import Route, WebSocketRoute
 
+from juneau.netstack.tcp import transitions
+from juneau.netstack.types import CloseReason
 from juneau.services import Listener, Protocol, VpcService
 from juneau.testing.services import ServiceNetwork
 from tests.stand_ins.self_signed import certificate
@@ -25,13 +27,17 @@ UPGRADE = (
 
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.parametrize("kind", ["handler", "response", "websocket"])
-def test_the_stream_ends_with_its_client(tmp_path, kind, has_tls):
+@pytest.mark.parametrize("is_found_by_write", [False, True])
+def test_the_stream_ends_with_its_client(tmp_path, kind, has_tls, is_found_by_write):
     count = 0
 
     async def pieces():
         nonlocal count
         while count < MOST_PIECES:
             count += 1
+            if count == 110 and is_found_by_write:  # the report of a reset can wait for the VPC's next turn
+                for conn in net.node._stacks["blue"].stack.tcp.connections():
+                    transitions.finish(conn, CloseReason.RESET)
             yield bytes(1000)
 
     async def handle(reader, writer):
@@ -63,7 +69,8 @@ def test_the_stream_ends_with_its_client(tmp_path, kind, has_tls):
         reader, writer = await asyncio.open_connection("shop", 7000 if kind == "handler" else 80, ssl=tls)
         fields = UPGRADE % (b"A" * 22) if kind == "websocket" else b""
         writer.write(b"GET /%s HTTP/1.1\r\nHost: shop\r\n%s\r\n" % (kind.encode(), fields))
-        await reader.readexactly(100_000)
+        with suppress(ConnectionError, TimeoutError):
+            await asyncio.wait_for(reader.readexactly(100_000), 10)
         writer.transport.abort()
         await asyncio.sleep(10)
 
