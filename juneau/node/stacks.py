@@ -33,7 +33,7 @@ _LIMITS: Final = Limits(
 the size of the BPF map of bound ports limits them instead. One client may fill 48 of the stack's 64 MiB of
 buffers, so a Pod whose connections stall leaves a quarter to others.
 """
-_BUDGET_DIVISOR: Final = 3
+_BUDGET_DIVISOR: Final = 4
 """The buffers of all stacks get the process's memory divided by this number."""
 
 

@@ -548,14 +548,12 @@ class ConnectionDataPump:
             self._call_protocol("pause_writing")
 
     def _end_yield(self) -> None:
-        """Resume the protocol, unless its further writes have passed the high-water mark."""
-        if (
-            self._is_yielding
-            and self.protocol_paused
-            and not self.lost
-            and self.buffered() <= self.high_water
-        ):
-            self._resume_writing()
+        """Resume the protocol, unless its write buffer has passed the high-water mark meanwhile."""
+        if self._is_yielding and self.protocol_paused and not self.lost:
+            if self.buffered() <= self.high_water:
+                self._resume_writing()
+            else:
+                self._maybe_pause()  # if the send buffer has shrunk, no write has asked for `on_writable`
         self._is_yielding = False
 
     def is_paused_for_room(self) -> bool:

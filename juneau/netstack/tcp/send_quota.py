@@ -96,14 +96,18 @@ def enforce_budget(budget: MemoryBudget) -> None:
     """Reset connections until the budget is kept, beginning with the stack that holds the most."""
     while budget.held > budget.limit:
         stacks = sorted(budget.stacks, key=_held_by_stack, reverse=True)
-        if not _held_by_stack(stacks[0]):
-            return
+        victim = _first_overrun(stacks) or _first_largest(stacks)
+        if victim is None:
+            return  # only connections that have ended hold data, until their applications read or close
+        _reset(victim)
 
-        overrun = _first_overrun(stacks)
-        if overrun is not None:
-            _reset(overrun)
-        else:
-            _reset(max(stacks[0].connections(), key=_held_by_connection))
+
+def _first_largest(stacks: list[TcpContext]) -> TcpConnection | None:
+    for layer in stacks:
+        largest = max(layer.connections(), key=_held_by_connection, default=None)
+        if largest is not None and _held_by_connection(largest):
+            return largest
+    return None
 
 
 def _first_overrun(stacks: list[TcpContext]) -> TcpConnection | None:
@@ -123,15 +127,12 @@ def _is_overrun(conn: TcpConnection) -> bool:
     return conn.snd.queue.end > conn.allowed_end and conn.snd.unacked > 0
 
 
-# These count what a reset frees. Unread data stays until the application has read it.
-
-
 def _held_by_stack(layer: TcpContext) -> int:
-    return layer.send_queue_bytes + layer._application_bytes
+    return layer.held_bytes
 
 
 def _held_by_connection(conn: TcpConnection) -> int:
-    return conn.snd.unacked + conn.application_bytes
+    return conn.snd.unacked + conn.recv_queue_bytes + conn.application_bytes
 
 
 def _reset(conn: TcpConnection) -> None:
@@ -140,6 +141,7 @@ def _reset(conn: TcpConnection) -> None:
         layer.counters.add("tcp.unsent_quota")
     else:
         layer.counters.add("tcp.out_of_memory")
+        conn.rcv.clear(unread=True)
     output.send_reset(conn, layer.now)
     transitions.finish(conn, CloseReason.QUOTA)
     layer.on_reset_for_memory()

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import pytest
 
+from juneau.netstack.aio.connection_data_pump import BURST_WRITES
 from juneau.netstack.limits import KIB, MIB, Limits
-from juneau.netstack.tcp import TcpSettings
+from juneau.netstack.tcp import TcpSettings, send_quota
 from juneau.netstack.tcp.memory_budget import MemoryBudget
 from tests.netstack.aio.aio_backends import SERVER, Pair
 from tests.timing.waiting import until
@@ -234,6 +235,41 @@ async def test_a_burst_of_connections_waits_but_not_those_of_a_quiet_vpc(new_vpc
     busy.pair.clock = clock
     await connects
     await until(lambda: busy.tcp.connection_count == 50)
+
+
+async def test_a_writer_goes_on_if_its_buffer_shrinks_while_it_only_yields(new_vpc):
+    async def send(reader, writer):
+        for _ in range(BURST_WRITES):  # the last write pauses the protocol, so that `drain` yields
+            writer.write(bytes(2 * KIB))
+        other_writer.write(bytes(22 * MIB))
+        await writer.drain()
+        writer.close()
+
+    budget = MemoryBudget(BUDGET)
+    vpc, other = await new_vpc(budget), await new_vpc(budget)
+    accepted = asyncio.Queue()
+    await other.pair.server.start_server(lambda _, writer: accepted.put_nowait(writer), SERVER, 81)
+    _, stalled = await other.pair.client.open_connection(SERVER, 81)
+    other_writer = await accepted.get()
+
+    await vpc.pair.server.start_server(send, SERVER, 81)
+    reader, writer = await vpc.pair.client.open_connection(SERVER, 81)
+    assert await asyncio.wait_for(size_of(reader), 30) == BURST_WRITES * 2 * KIB
+    for each in writer, stalled, other_writer:
+        each.transport.abort()
+
+
+async def test_a_vpc_that_holds_received_data_is_reset_before_a_quiet_one(new_vpc):
+    budget = MemoryBudget(16 * MIB)
+    quiet, uploading = await new_vpc(budget), await new_vpc(budget)
+    await uploading.ask(b"upload", 2 * MIB)
+    download = await quiet.ask(b"drain", 2 * MIB)
+    assert uploading.tcp.buffered > quiet.tcp.held_bytes
+
+    budget.limit = budget.held - 1
+    send_quota.enforce_budget(budget)
+    assert (uploading.counters["tcp.out_of_memory"], uploading.tcp.held_bytes) == (1, 0)
+    assert await size_of(download) == 2 * MIB
 
 
 async def test_a_stack_that_leaves_the_budget_frees_its_part(new_vpc):
