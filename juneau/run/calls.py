@@ -3,18 +3,15 @@
 The forwarding is that of the credential proxy, without its rules, quotas and log. Because no rule restricts
 the method, `X-HTTP-Method-Override` passes.
 
-Each connection of the command reuses one connection to the server, and neither has an idle timeout. For a
-host of --key, a later connection of the command may then take that connection over.
+Each connection of the command has its own connection to the server, and neither has an idle timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from functools import partial
 from typing import Final
 
 from juneau.run import advice, say_once
@@ -29,7 +26,6 @@ from juneau.services.forwarding.masking import with_escaped_forms, with_stars
 from juneau.services.forwarding.refusal import Reason, Refusal
 from juneau.services.forwarding.request_checks import CheckedRequest
 from juneau.services.forwarding.upstream import Upstream
-from juneau.services.forwarding.upstream_reuse import Sharing
 
 _PIECE_BYTES: Final = 256 * 1024
 """Large pieces of a body save CPU time. The credential proxy has smaller ones, because its tenants share one
@@ -48,14 +44,12 @@ class Calls:
         route: Callable[[CheckedRequest], Route],
         uploads: Uploads,
         resolve: upstream.Resolve | None = None,
-        sharing: Sharing | None = None,
     ) -> None:
         """Only calls for `server` pass. `route` may raise Refusal."""
         self._server = server
         self._route = route
         self._uploads = uploads
-        self._connect = partial(upstream.connect, resolve=resolve)
-        self._sharing = sharing
+        self._resolve = resolve
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tcp: asyncio.Transport
@@ -63,14 +57,14 @@ class Calls:
         """Forward the calls of one connection, and then close it. `tcp` is its transport below any TLS."""
         with ExitStack() as keepalive, self._uploads.track() as upload:
 
-            def watch(sock: socket.socket) -> None:
+            async def connect(server: Upstream) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+                streams = await upstream.connect(server, self._resolve)
                 keepalive.close()  # that of the previous upstream connection
-                upload.sock = sock
+                upload.sock = sock = streams[1].get_extra_info("socket")
                 keepalive.callback(Keepalive(tcp, sock).close)
+                return streams
 
-            connection = ClientConnection(
-                reader, writer, connect=self._connect, on_server=watch, piece_bytes=_PIECE_BYTES
-            )
+            connection = ClientConnection(reader, writer, connect=connect, piece_bytes=_PIECE_BYTES)
             upload.has_buffered_data = lambda: connection.has_unsent_body
             async with asyncio.TaskGroup() as tasks:
                 calls = tasks.create_task(self._forward_all(connection, writer))
@@ -97,7 +91,7 @@ class Calls:
                         is_plain=server.is_plain,
                         allows_every_method=True,
                     )
-                    await connection.forward(request, self._route(request), self._sharing)
+                    await connection.forward(request, self._route(request))
                 except Refusal as refusal:
                     if connection.has_unsent_body and refusal.reason is Reason.UPSTREAM:
                         self._uploads.on_loss()

@@ -160,8 +160,6 @@ class Gateway:
         ):
             if self._capture is not None:
                 stack.observe(self._capture.observer("command"))
-            if network.keys:
-                undo.callback(self._keyed.close)
             with link.held(stack):
                 await self._serve(stack, undo)
                 await undo.enter_async_context(self._forward(stack))

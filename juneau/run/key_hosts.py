@@ -29,7 +29,6 @@ from juneau.run.uploads import Uploads
 from juneau.services.forwarding import upstream
 from juneau.services.forwarding.refusal import Reason, Refusal
 from juneau.services.forwarding.upstream import Upstream
-from juneau.services.forwarding.upstream_reuse import IdleServers, Sharing
 
 
 class KeyHosts:
@@ -48,8 +47,6 @@ class KeyHosts:
         self._proxied = proxied
         # The first protocol that a client knows is chosen, so h2 shows that the client knows no other.
         self._tls = {host: TlsServer(trust, Served(host, (), ""), ["http/1.1", "h2"]) for host in keys.hosts}
-        self._idle_servers = IdleServers()
-        sharing = Sharing(self._idle_servers)  # the command is the only caller
         self._calls: dict[tuple[str, int], Calls] = {}
         for host, port in keys.servers:
             server = Upstream(host, host, port, proxy=network.proxies.choose(host, port))
@@ -60,10 +57,7 @@ class KeyHosts:
                 report=say_once,
                 variables=keys.variables_by_placeholder(),
             )
-            self._calls[host, port] = Calls(server, keyed.route, uploads, self._allowed_addresses, sharing)
-
-    def close(self) -> None:
-        self._idle_servers.close()
+            self._calls[host, port] = Calls(server, keyed.route, uploads, self._allowed_addresses)
 
     async def tcp(self, request: TcpRequest, host: str) -> None:
         """Serve one connection of the command to a port of the host that --key names."""

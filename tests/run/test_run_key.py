@@ -55,11 +55,10 @@ def test_the_server_gets_the_key_on_one_connection_and_the_command_the_placehold
     assert first.client == second.client
 
 
-def test_a_new_connection_takes_over_an_idle_one_only_if_its_call_can_be_repeated(user, machine):
-    options = "", "", "-d x", "", "-H 'X-HTTP-Method-Override: DELETE'", "-o /dev/null"
+def test_each_connection_of_the_command_has_its_own_connection_to_the_server(user, machine):
+    options = "", "", "-d x", "", "--head", ""
     user.ok(OPTION, "sh", "-ec", "; ".join(f"{CURL} {each} {URL}/a" for each in options))
-    clients = [each.client for each in machine.api.calls]
-    assert [clients.index(each) for each in clients] == [0, 0, 2, 2, 4, 4]
+    assert len({each.client for each in machine.api.calls}) == 6
 
 
 def test_no_call_is_lost_if_the_server_closes_each_connection_unannounced(user):

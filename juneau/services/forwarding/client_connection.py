@@ -11,13 +11,15 @@
             if not await connection.finish_call():
                 break
 
+A connection to a server belongs to one client's connection, and ends with it. If clients shared it, a server
+that misjudges where a message ends would give one client the answer for another.
+
 The core has no timeouts other than for connecting. To end a call, cancel its task.
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
@@ -26,7 +28,7 @@ from typing import Final
 import h11
 
 from juneau.services.forwarding import request_checks, upstream
-from juneau.services.forwarding.exchange import Exchange, Route, is_repeatable
+from juneau.services.forwarding.exchange import Exchange, Route
 from juneau.services.forwarding.headers import date_header
 from juneau.services.forwarding.http_connection import (
     BUFFER_BYTES,
@@ -37,13 +39,8 @@ from juneau.services.forwarding.http_connection import (
 )
 from juneau.services.forwarding.refusal import Reason, Refusal
 from juneau.services.forwarding.request_checks import CheckedRequest
-from juneau.services.forwarding.upstream_reuse import KeptServer, Sharing, take_idle
 
 _LINGER_S: Final = 5.0
-
-
-class _NoAnswer(Refusal):
-    """The server has closed its connection before the client has got any part of an answer."""
 
 
 class ClientConnection:
@@ -56,22 +53,20 @@ class ClientConnection:
         *,
         connect: upstream.Connect | None = None,
         must_close: Callable[[], bool] = lambda: False,
-        on_server: Callable[[socket.socket], None] = lambda _: None,
         piece_bytes: int = BUFFER_BYTES,
     ) -> None:
         """The streams carry plain HTTP, so the caller ends TLS. `connect` replaces `upstream.connect`.
 
-        If `must_close` returns True when an answer begins, that answer is the connection's last. `on_server`
-        gets the socket of each upstream connection before its first call for this client. A body with
+        If `must_close` returns True when an answer begins, that answer is the connection's last. A body with
         Content-Length passes in pieces of at most `piece_bytes`.
         """
         self._writer = writer
         self._connect = connect or upstream.connect
         self._must_close = must_close
-        self._on_server = on_server
         self._piece_bytes = piece_bytes
         self._client = HttpConnection(h11.SERVER, reader, writer, piece_bytes)
-        self._kept: KeptServer | None = None
+        self._server: HttpConnection | None = None
+        self._server_purpose: object = None
         self._is_head_request = False
         self.has_unsent_body = False
         """Whether some of the current request's body has yet to reach the server's socket. If `forward`
@@ -90,14 +85,11 @@ class ClientConnection:
         self._is_head_request = head.method == b"HEAD"
         return head
 
-    async def forward(self, request: CheckedRequest, route: Route, sharing: Sharing | None = None) -> None:
-        """Pass the request on, and its answer back. Raises Refusal, which the caller gives to `refuse`.
-
-        Without `sharing`, no other connection of a client uses the same upstream connection.
-        """
+    async def forward(self, request: CheckedRequest, route: Route) -> None:
+        """Pass the request on, and its answer back. Raises Refusal, which the caller gives to `refuse`."""
         self.has_unsent_body = request.has_body
         try:
-            await self._forward(request, route, sharing)
+            await self._forward(request, route)
         except Refusal:
             raise
         except BaseException:
@@ -109,60 +101,23 @@ class ClientConnection:
     def _end_body(self) -> None:
         self.has_unsent_body = False
 
-    async def _forward(self, request: CheckedRequest, route: Route, sharing: Sharing | None) -> None:
-        kept = self._kept
-        if kept is not None and kept.can_carry(route):
-            self._kept = None
-            try:
-                await self._exchange(kept.server, request, route, sharing)
-            except _NoAnswer:
-                # The server may have closed an idle connection just now. Only the client knows whether it may
-                # repeat the request, so it gets what it would get without a proxy.
-                self._client.close()
-                raise
-            return
-        self.drop_server()
+    async def _forward(self, request: CheckedRequest, route: Route) -> None:
+        # An answer is masked only for its own route, so a connection never carries a key of another route.
+        purpose = route.upstream, route.masks
+        if self._server is not None and not (purpose == self._server_purpose and self._server.is_quiet()):
+            self.close()
+        is_reused = self._server is not None
+        if self._server is None:
+            reader, writer = await self._connect(route.upstream)
+            self._server = HttpConnection(h11.CLIENT, reader, writer, self._piece_bytes)
+            self._server_purpose = purpose
 
-        # The server may be closing this connection too. The client has not risked that, so it would not
-        # repeat its request, and we may repeat only some.
-        idle = take_idle(route, sharing)
-        if idle is not None and is_repeatable(request, route):
-            self._on_server(idle.sock)
-            with suppress(_NoAnswer):
-                await self._exchange(idle, request, route, sharing, will_repeat=True)
-                return
-        elif idle is not None:
-            idle.abort()  # a server that serves one connection at a time would not accept the new one
-
-        reader, writer = await self._connect(route.upstream)
-        server = HttpConnection(h11.CLIENT, reader, writer, self._piece_bytes)
-        self._on_server(server.sock)
-        await self._exchange(server, request, route, sharing)
-
-    async def _exchange(
-        self,
-        server: HttpConnection,
-        request: CheckedRequest,
-        route: Route,
-        sharing: Sharing | None,
-        *,
-        will_repeat: bool = False,
-    ) -> None:
-        """Make the call on this connection. Keep that if the call is complete, and end it otherwise."""
         host = route.upstream.host
-        exchange = Exchange(
-            self._client,
-            server,
-            request,
-            route,
-            self._must_close,
-            will_repeat=will_repeat,
-            on_body_sent=self._end_body,
-        )
+        exchange = Exchange(self._client, self._server, request, route, self._must_close, self._end_body)
+        keeps_server = False
         try:
             await exchange.run()
-            if exchange.may_reuse_server and server.start_next_call():
-                self._kept = KeptServer(server, route, sharing)
+            keeps_server = exchange.may_reuse_server and self._server.start_next_call()
         except AnswerHeadTooLarge:
             cause = f"the answer of {host} has a header of more than {LARGEST_HEAD // 1024} KiB"
             raise Refusal(Reason.UPSTREAM, cause) from None
@@ -173,11 +128,14 @@ class ClientConnection:
                 raise
             if failure.is_malformed:
                 raise Refusal(Reason.UPSTREAM, f"the answer of {host} is not valid HTTP/1.1") from None
-            error = _NoAnswer if self.status is None else Refusal
-            raise error(Reason.UPSTREAM, f"{host} has closed the connection too early") from None
+            if is_reused and self.status is None:
+                # The server may have closed an idle connection just now. Only the client knows whether it may
+                # repeat the request, so it gets what it would get without a proxy.
+                self._client.close()
+            raise Refusal(Reason.UPSTREAM, f"{host} has closed the connection too early") from None
         finally:
-            if self._kept is None:
-                server.abort()
+            if not keeps_server:
+                self.close()
 
     async def refuse(self, reason: Reason, body: bytes, content_type: str = "text/plain") -> None:
         """Answer the call with an error. If the server's answer has begun, reset the connection instead."""
@@ -219,14 +177,8 @@ class ClientConnection:
                         pass
         return False
 
-    def drop_server(self) -> None:
-        """Close the upstream connection between two calls. A later call gets another one."""
-        if self._kept is not None:
-            self._kept.server.abort()
-            self._kept = None
-
     def close(self) -> None:
-        """Give up the upstream connection after the last call. The client's streams stay open."""
-        if self._kept is not None:
-            self._kept.release()
-            self._kept = None
+        """End the connection to the server. The client's streams stay open, and a later call connects anew."""
+        if self._server is not None:
+            self._server.abort()
+            self._server = None

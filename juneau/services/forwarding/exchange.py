@@ -9,13 +9,7 @@ from typing import Final
 
 import h11
 
-from juneau.services.forwarding.headers import (
-    METHOD_OVERRIDES,
-    Headers,
-    MessageHeaders,
-    date_header,
-    normalized,
-)
+from juneau.services.forwarding.headers import Headers, MessageHeaders, date_header
 from juneau.services.forwarding.http_connection import ConnectionFailed, HttpConnection
 from juneau.services.forwarding.masking import Mask, StreamMasker, mask
 from juneau.services.forwarding.refusal import Reason, Refusal
@@ -25,7 +19,6 @@ from juneau.services.forwarding.websocket_masking import FrameMasker, InvalidFra
 
 _UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
 _METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
-_SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _END_OF_MESSAGE: Final = h11.EndOfMessage()
 _UPLOAD_PER_TURN: Final = 16 * 1024
 _PLAIN_ENCODINGS: Final = frozenset(b"identity none binary 7bit 8bit utf-8 utf8 aws-chunked".split())
@@ -55,13 +48,6 @@ class Route:
     """It is called with each piece of the request's body."""
 
 
-def is_repeatable(request: CheckedRequest, route: Route) -> bool:
-    """Return whether the server may get a request twice, because it changes nothing (RFC 9110, 9.2.1)."""
-    if request.method not in _SAFE_METHODS or request.has_body:
-        return False
-    return not any(normalized(name) in METHOD_OVERRIDES for name, _ in route.headers)
-
-
 class Exchange:
     """One request and its answer. No redirect is followed, so the key reaches only one host."""
 
@@ -72,16 +58,10 @@ class Exchange:
         request: CheckedRequest,
         route: Route,
         must_close: Callable[[], bool],
-        *,
-        will_repeat: bool,
         on_body_sent: Callable[[], None],
     ) -> None:
-        """`will_repeat` says that the caller repeats the request if the server's connection fails.
-
-        `on_body_sent` is called when the server's transport has taken the request's whole body.
-        """
+        """`on_body_sent` is called when the server's transport has taken the request's whole body."""
         self._on_body_sent = on_body_sent
-        self._will_repeat = will_repeat
         self._client = client
         self._server = server
         self._request = request
@@ -188,8 +168,6 @@ class Exchange:
                 await self._relay_websocket(head)
                 return
 
-        if head.status_code == 408 and self._will_repeat:
-            raise ConnectionFailed(self._server)  # some servers close an idle connection in this way
         self._client.send(self._response_for_client(head))
 
         masker = StreamMasker(self._masks)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-import socket
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import h11
 
@@ -62,10 +61,6 @@ class HttpConnection:
         if piece_bytes > BUFFER_BYTES:
             set_read_limit(reader, piece_bytes // 2)  # it pauses its transport above twice the limit
         writer.transport.set_write_buffer_limits(BUFFER_BYTES)
-
-    @property
-    def sock(self) -> socket.socket:
-        return cast(socket.socket, self._writer.get_extra_info("socket"))
 
     def is_open(self) -> bool:
         """Return whether every write so far has succeeded. A TLS transport learns of a failure later."""

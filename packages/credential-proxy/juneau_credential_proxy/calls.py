@@ -14,7 +14,6 @@ from juneau.services.forwarding.client_connection import ClientConnection
 from juneau.services.forwarding.http_connection import ConnectionFailed
 from juneau.services.forwarding.refusal import Refusal
 from juneau.services.forwarding.request_checks import CheckedRequest
-from juneau.services.forwarding.upstream_reuse import Sharing
 from juneau_credential_proxy.call_log import CallRecord
 from juneau_credential_proxy.configuration import Configuration, Rule
 from juneau_credential_proxy.pod_connection import PodConnection
@@ -97,9 +96,7 @@ class Call:
             record.key_file = rule.key_file
             self._origin.counters["forwarded"] += 1
             self._grant = _Grant(request, rule, self._vpc.secret.current)
-            self._vpc.end_outdated_servers()
-            sharing = Sharing(self._vpc.idle_servers, (pod.uid, rule.name))
-            await self._connection.forward(request.forwarded, rule.route(checked), sharing)
+            await self._connection.forward(request.forwarded, rule.route(checked))
         finally:
             self._grant = None
             quota.close_call(pod.uid)

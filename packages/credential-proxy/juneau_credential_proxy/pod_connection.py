@@ -7,9 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from juneau.services import Draining, pod_of
-from juneau.services.forwarding.upstream_reuse import IdleServers
 from juneau_credential_proxy.call_log import Caller, CallLog, CallRecord
-from juneau_credential_proxy.configuration import Configuration
 from juneau_credential_proxy.quotas import VpcQuota
 from juneau_credential_proxy.secret_watch import SecretWatch
 
@@ -21,16 +19,6 @@ class VpcState:
     quota: VpcQuota
     log: CallLog
     draining: Draining
-    idle_servers: IdleServers = field(default_factory=IdleServers)
-    _idle_under: Configuration | None = None
-    """The configuration that has allowed the calls of `idle_servers`."""
-
-    def end_outdated_servers(self) -> None:
-        """If the Secret has changed, end the idle connections, because their rule or key may be gone."""
-        if self._idle_under is not self.secret.current:
-            self._idle_under = self.secret.current
-            self.idle_servers.close()
-            self.idle_servers = IdleServers()
 
 
 @dataclass(slots=True)

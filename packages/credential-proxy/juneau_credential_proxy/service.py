@@ -75,12 +75,10 @@ class CredentialProxy(VpcService):
         while True:
             await asyncio.sleep(_TICK_S)
             self._state.log.tick()
-            self._state.end_outdated_servers()
             for session in self._sessions:
                 session.check()
 
     async def stop(self) -> None:
-        self._state.idle_servers.close()
         self._state.log.add_summary()
 
     async def handle_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

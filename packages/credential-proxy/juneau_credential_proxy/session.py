@@ -48,7 +48,7 @@ class Session:
                     await self._serve_call()
                     # Idle upstream connections use the worker's files, so a VPC with many keeps none.
                     if len(sessions_of_vpc) > self._vpc.secret.current.limits.open_calls:
-                        self._connection.drop_server()
+                        self._connection.close()
                     if not await self._connection.finish_call():
                         break
         except TimeoutError:

@@ -39,9 +39,7 @@ def damaged(draw, messages):
     return message
 
 
-def test_damaged_requests_and_answers(world, monkeypatch):
-    monkeypatch.setattr("juneau.services.forwarding.upstream_reuse._IDLE_S", 1)  # a leak must outlast it
-
+def test_damaged_requests_and_answers(world):
     async def exchange(data):
         received = b""
         async with Client() as client:
