@@ -1,7 +1,7 @@
 """Forwards a connection of the command call by call: to a host of --key, or in plain HTTP to a proxy.
 
-The forwarding is that of the credential proxy, without its rules, quotas and log. Because no rule restricts
-the method, `X-HTTP-Method-Override` passes.
+For --key, the forwarding is that of the credential proxy, without its rules, quotas and log. Because no rule
+restricts the method, `X-HTTP-Method-Override` passes.
 
 Each connection of the command has its own connection to the server, and neither has an idle timeout.
 """
@@ -20,7 +20,6 @@ from juneau.run.uploads import Uploads, unacknowledged_bytes
 from juneau.services.forwarding import request_checks, upstream
 from juneau.services.forwarding.client_connection import ClientConnection
 from juneau.services.forwarding.exchange import Route
-from juneau.services.forwarding.headers import METHOD_OVERRIDES, normalized
 from juneau.services.forwarding.http_connection import ConnectionFailed
 from juneau.services.forwarding.masking import with_escaped_forms, with_stars
 from juneau.services.forwarding.refusal import Reason, Refusal
@@ -104,11 +103,9 @@ class Calls:
                     return
 
 
-def plain_route(server: Upstream, request: CheckedRequest) -> Route:
-    """Return the route of a call in plain HTTP to the server's proxy. The client's own credentials pass."""
+def plain_route(server: Upstream) -> Route:
+    """Return the route of the calls in plain HTTP to the server's proxy."""
     proxy = server.proxy
     assert proxy is not None, "a direct connection is forwarded as bytes"
-    kept = (b"authorization", b"cookie", *METHOD_OVERRIDES)
-    headers = [each for each in request.head.headers.raw_items() if normalized(each[0]) in kept]
     masks = with_escaped_forms(with_stars(proxy.credential)) if proxy.credential else ()
-    return Route(server, headers + proxy.headers, masks)
+    return Route(server, proxy.headers, masks, report=say_once)

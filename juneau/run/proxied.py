@@ -133,5 +133,5 @@ class Proxied:
         except OSError:
             return
         server = Upstream(name, name, _HTTP_PORT, proxy=proxy, is_plain=True)
-        calls = Calls(server, partial(plain_route, server), self._uploads)
+        calls = Calls(server, lambda _: plain_route(server), self._uploads)
         await calls.serve(reader, writer, cast(asyncio.Transport, writer.transport))

@@ -91,6 +91,13 @@ def test_plain_http_keeps_the_commands_credentials_cookies_and_body(user, cwd):
     assert "b=2" in headers["Cookie"]
 
 
+def test_plain_http_gets_none_of_the_rules_for_keys(user):
+    headers = "X-Forwarded-Proto: https", "Forwarded: proto=https", "X-Method-Id: 7", "Accept-Encoding: gzip"
+    curl = "curl", "-sS", "-d", "x", *(f"-H{each}" for each in headers), "http://packages.example.com"
+    echoed = user.ok(ALLOW, *curl).splitlines()
+    assert [each for each in headers if each not in echoed] == []
+
+
 def test_what_is_not_allowed_never_reaches_the_proxy(user, office):
     script = f"""curl -s https://eu.git.example.com
         curl -s https://packages.example.com:8080
@@ -117,6 +124,7 @@ def test_the_command_never_sees_the_password(user):
     done = user.run(*options, "sh", "-c", script)
     forms = PASSWORD, URL, base64.b64encode(f"ada:{PASSWORD}".encode()).decode()[:20]
     assert [each for each in forms if each in done.stdout + done.stderr] == []
+    assert "X-Squid-Error: ERR_ACCESS_DENIED" in done.stdout
     assert "HTTP/1.1 404" in done.stdout
     assert "--env https_proxy is ignored" in done.stderr
 

@@ -178,7 +178,7 @@ class ClientConnection:
         return False
 
     def close(self) -> None:
-        """End the connection to the server. The client's streams stay open, and a later call connects anew."""
+        """End the connection to the server. The client's streams stay open, so a later call may follow."""
         if self._server is not None:
             self._server.abort()
             self._server = None

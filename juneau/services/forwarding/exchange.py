@@ -1,10 +1,15 @@
-"""Passes one call to its upstream server, with the key, and the answer back to the client without it."""
+"""Passes one call to its upstream server, with the key, and the answer back to the client without it.
+
+A call in plain HTTP has no key, and goes to a company's proxy. So that call and its answer pass as they are.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import h11
@@ -21,6 +26,8 @@ _UPGRADE: Final = [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
 _METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
 _END_OF_MESSAGE: Final = h11.EndOfMessage()
 _UPLOAD_PER_TURN: Final = 16 * 1024
+_LARGEST_COMPRESSED_ERROR: Final = 1024 * 1024
+_HEADERS_OF_BODY: Final = (b"content-length", b"transfer-encoding", b"content-encoding")
 _PLAIN_ENCODINGS: Final = frozenset(b"identity none binary 7bit 8bit utf-8 utf8 aws-chunked".split())
 """Values of Content-Encoding that servers send with a plain body. Any other value may hide a key.
 
@@ -35,8 +42,8 @@ class Route:
 
     upstream: Upstream
     headers: Headers = field(repr=False)
-    """They replace the client's headers of the same names. The server gets the client's `Authorization` or
-    `Cookie` only if it is listed here.
+    """They replace the client's headers of the same names. Over TLS, the server gets the client's
+    `Authorization` or `Cookie` only if it is listed here.
     """
     masks: tuple[Mask, ...]
     """Each form in which the server gets a key, with what the client sees of it in the answer.
@@ -46,6 +53,8 @@ class Route:
     """
     watch_body: Callable[[bytes], None] | None = None
     """It is called with each piece of the request's body."""
+    report: Callable[[str], None] = lambda _: None
+    """It gets a line for the user about an error answer in plain HTTP."""
 
 
 class Exchange:
@@ -66,14 +75,17 @@ class Exchange:
         self._server = server
         self._request = request
         self._route = route
-        self._masks = () if route.upstream.is_plain else route.masks
+        self._is_plain = route.upstream.is_plain
+        # HTTP/1.0 has neither trailers nor informational answers.
+        self._passes_extras = self._is_plain and request.head.http_version != b"1.0"
+        self._masks = () if self._is_plain else route.masks
         self._must_close = must_close
         self._client_failure: ConnectionFailed | None = None
         self._has_ambiguous_framing = False
 
     async def run(self) -> None:
         """Raises ConnectionFailed, or Refusal if the server's answer must not reach the client."""
-        self._server.send(self._upstream_request())
+        self._server.send(self._request_for_proxy() if self._is_plain else self._upstream_request())
         if not self._request.has_body:
             self._client.skip_empty_body()
             self._server.send(_END_OF_MESSAGE)
@@ -82,7 +94,7 @@ class Exchange:
             return
 
         # A server may answer before it has read the body, so both directions must run at once.
-        if self._client.parser.they_are_waiting_for_100_continue:
+        if self._client.parser.they_are_waiting_for_100_continue and not self._is_plain:
             self._client.send(h11.InformationalResponse(status_code=100, reason=b"Continue", headers=[]))
         uploading = asyncio.create_task(self._upload_beside_answer())
         try:
@@ -128,10 +140,22 @@ class Exchange:
         ]
         if request.method == WEBSOCKET:
             headers += _UPGRADE
-        target = request.target
-        if route.upstream.is_plain:
-            target = b"http://" + request.authority + target
-        return h11.Request(method=request.head.method, target=target, headers=headers)
+        return h11.Request(method=request.head.method, target=request.target, headers=headers)
+
+    def _request_for_proxy(self) -> h11.Request:
+        request = self._request
+        left_out = {b"host", *(name.lower() for name, _ in self._route.headers)}
+        if request.method != WEBSOCKET:
+            left_out.add(b"upgrade")  # if the proxy switched to HTTP/2, the client could ask it for any host
+        given = [each for each in request.head.headers.raw_items() if each[0].lower() not in left_out]
+        headers = [(b"Host", request.authority), *given, *self._route.headers]
+        url = b"http://" + request.authority + request.target
+        return h11.Request(method=request.head.method, target=url, headers=headers)
+
+    def _end_of_message(self, received: h11.Event) -> h11.EndOfMessage:
+        if self._passes_extras and type(received) is h11.EndOfMessage:
+            return h11.EndOfMessage(headers=self._masked(received.headers.raw_items()))
+        return _END_OF_MESSAGE  # without trailers, which a server may treat as headers
 
     async def _upload(self) -> None:
         sent = 0
@@ -145,7 +169,7 @@ class Exchange:
                 # it has not read yet, so the event loop must get to read between the writes.
                 await asyncio.sleep(0)
                 sent = 0
-        self._server.send(_END_OF_MESSAGE)  # without trailers, which a server may treat as headers
+        self._server.send(self._end_of_message(event))
         await self._server.flush()
         await asyncio.sleep(0)  # uvloop writes at the end of an iteration, and only then finds a reset
         if self._server.is_open():
@@ -164,82 +188,115 @@ class Exchange:
 
     async def _answer(self) -> None:
         while type(head := await self._server.receive(flushing=self._client)) is not h11.Response:
-            if type(head) is h11.InformationalResponse and head.status_code == 101:
+            assert type(head) is h11.InformationalResponse
+            if head.status_code == 101:
                 await self._relay_websocket(head)
                 return
+            if self._passes_extras:
+                self._client.send(replace(head, http_version=b"1.1"))  # h11 sends no other version
 
-        self._client.send(self._response_for_client(head))
+        given = MessageHeaders(head.headers.raw_items())
+        self._has_ambiguous_framing = bool(given.get(b"transfer-encoding") and given.get(b"content-length"))
+        if self._is_plain and head.status_code >= 400:
+            self._masks = self._route.masks
+            self._explain_error_of_proxy(head.status_code, given)
 
+        if not self._could_hide_secret(head, given):
+            headers = head.headers.raw_items() if self._is_plain else self._passed_on(head, given)
+            self._send_head(head, headers)
+            await self._pass_body()
+        elif self._is_plain:
+            await self._pass_compressed_error(head, given)
+        else:
+            raise Refusal(Reason.UPSTREAM, "the server's answer is compressed, so it could hide the key")
+        await self._client.flush()
+
+    def _passed_on(self, head: h11.Response, given: MessageHeaders) -> Headers:
+        headers = given.passed_on()
+        if not given.get(b"date"):
+            headers.append(date_header())  # RFC 9110 section 6.6.1
+        length = given.get(b"content-length")
+        if length and not self._has_ambiguous_framing and head.status_code != 204:  # RFC 9110 section 8.6
+            headers.append((b"Content-Length", length))
+        return headers
+
+    def _could_hide_secret(self, head: h11.Response, given: MessageHeaders) -> bool:
+        is_empty = given.get(b"content-length") == b"0" and not self._has_ambiguous_framing
+        if not self._masks or is_empty or self._request.method == "HEAD" or head.status_code in (204, 304):
+            return False
+        return not _PLAIN_ENCODINGS.issuperset(given.get_list(b"content-encoding"))
+
+    def _send_head(self, head: h11.Response, headers: Headers) -> None:
+        headers = self._masked(headers)
+        # After an early answer, the rest of the request's body is in the way of a next call.
+        if self._must_close() or self._client.parser.their_state is h11.SEND_BODY:
+            headers.append((b"Connection", b"close"))
+        reason = mask(head.reason, self._masks)
+        self._client.send(h11.Response(status_code=head.status_code, reason=reason, headers=headers))
+
+    async def _pass_body(self) -> None:
         masker = StreamMasker(self._masks)
         while type(event := await self._server.receive(flushing=self._client)) is h11.Data:
             self._send_body(masker.feed(bytes(event.data)))
         if self._client_failure:
             raise self._client_failure  # our own abort looks like the end of a body without a length
         self._send_body(masker.finish())
-        self._client.send(_END_OF_MESSAGE)
-        await self._client.flush()
+        self._client.send(self._end_of_message(event))
 
     def _send_body(self, data: bytes) -> None:
         if data:  # an empty chunk would end the body
             self._client.send(h11.Data(data=data))
 
-    def _response_for_client(self, head: h11.Response) -> h11.Response:
-        given = MessageHeaders(head.headers.raw_items())
-        is_from_proxy = self._route.upstream.is_plain
-        if is_from_proxy and head.status_code >= 400:
-            self._check_error_of_proxy(head.status_code, given)
+    def _masked(self, headers: Headers) -> Headers:
+        masks = self._masks
+        return [(mask(name, masks), mask(value, masks)) for name, value in headers]
 
-        length = given.get(b"content-length")
-        is_chunked = bool(given.get(b"transfer-encoding"))
-        self._has_ambiguous_framing = is_chunked and bool(length)
-        if is_chunked or head.status_code == 204:  # RFC 9112 section 6.3, and RFC 9110 section 8.6
-            length = b""
+    # Errors in plain HTTP
 
-        has_no_body = self._request.method == "HEAD" or head.status_code in (204, 304) or length == b"0"
-        is_plain = _PLAIN_ENCODINGS.issuperset(given.get_list(b"content-encoding"))
-        if self._masks and not is_plain and not has_no_body:
-            raise Refusal(Reason.UPSTREAM, "the server's answer is compressed, so it could hide the key")
-
-        headers = self._masked(given)
-        if is_from_proxy:  # no key was sent, so a cookie is the client's own
-            headers += [each for each in head.headers.raw_items() if each[0].lower() == b"set-cookie"]
-        if not given.get(b"date"):
-            headers.append(date_header())  # RFC 9110 section 6.6.1
-        if length:
-            headers.append((b"Content-Length", length))
-        # After an early answer, the rest of the request's body is in the way of a next call.
-        if self._must_close() or self._client.parser.their_state is h11.SEND_BODY:
-            headers.append((b"Connection", b"close"))
-        return h11.Response(
-            status_code=head.status_code, reason=mask(head.reason, self._masks), headers=headers
-        )
-
-    def _check_error_of_proxy(self, status: int, given: MessageHeaders) -> None:
-        """Raise Refusal if the error is surely the proxy's own. Any other may be, so it is masked."""
+    def _explain_error_of_proxy(self, status: int, given: MessageHeaders) -> None:
         upstream = self._route.upstream
         is_own = status == 407 or given.get(b"x-squid-error") or b"error=" in given.get(b"proxy-status")
         if upstream.proxy is not None and is_own:
-            raise Refusal(Reason.UPSTREAM, f"connect to {upstream.host}: {upstream.proxy.refusal(status)}")
-        self._masks = self._route.masks
+            self._route.report(f"connect to {upstream.host}: {upstream.proxy.refusal(status)}")
 
-    def _masked(self, headers: MessageHeaders) -> Headers:
-        masks = self._masks
-        return [(mask(name, masks), mask(value, masks)) for name, value in headers.passed_on()]
+    async def _pass_compressed_error(self, head: h11.Response, given: MessageHeaders) -> None:
+        """Nothing can be masked in the body, so it passes only if it surely lacks the proxy's password."""
+        body = bytearray()
+        while type(event := await self._server.receive(flushing=self._client)) is h11.Data:
+            body += event.data
+            if len(body) > _LARGEST_COMPRESSED_ERROR:
+                break
+
+        headers = head.headers.raw_items()
+        text = _decompressed(body, given.get(b"content-encoding"))
+        if type(event) is h11.Data or text is None or any(each.secret in text for each in self._masks):
+            host = self._route.upstream.host
+            self._route.report(f"removed a compressed error page of {host}: it may have the proxy's password")
+            headers = [each for each in headers if each[0].lower() not in _HEADERS_OF_BODY]
+            body.clear()
+        self._send_head(head, headers)
+        self._send_body(mask(bytes(body), self._masks))  # gzip's header may have text
+        self._client.send(self._end_of_message(event))
 
     # WebSockets
 
     async def _relay_websocket(self, head: h11.InformationalResponse) -> None:
         given = MessageHeaders(head.headers.raw_items())
-        if given.get(b"upgrade") != b"websocket" or given.get(b"sec-websocket-extensions"):
+        if given.get(b"upgrade") != b"websocket":
+            raise Refusal(Reason.UPSTREAM, "the server has switched to another protocol than WebSocket")
+        if self._is_plain:
+            self._client.send(replace(head, http_version=b"1.1"))
+        elif given.get(b"sec-websocket-extensions"):
             raise Refusal(Reason.UPSTREAM, "the server has switched to a protocol that could hide the key")
-        headers = self._masked(given) + _UPGRADE
-        self._client.send(
-            h11.InformationalResponse(status_code=101, reason=b"Switching Protocols", headers=headers)
-        )
+        else:
+            headers = self._masked(given.passed_on()) + _UPGRADE
+            self._client.send(
+                h11.InformationalResponse(status_code=101, reason=b"Switching Protocols", headers=headers)
+            )
 
         async def copy_from_client() -> None:
             try:
-                await _copy(self._client, self._server, lambda data: (data,))
+                await _copy(self._client, self._server, None)
             except ConnectionFailed as failure:
                 if failure.connection is self._server:
                     return  # its last frames may still wait to be read
@@ -247,22 +304,30 @@ class Exchange:
 
         sending = asyncio.create_task(copy_from_client())
         try:
-            await _copy(self._server, self._client, FrameMasker(self._masks).feed_in_parts)
+            await _copy(self._server, self._client, None if self._is_plain else FrameMasker(self._masks))
         except InvalidFrame as error:
             raise Refusal(Reason.UPSTREAM, f"the server's WebSocket could hide the key: {error}") from None
         finally:
             await _cancel(sending)
 
 
-async def _copy(
-    source: HttpConnection, target: HttpConnection, convert: Callable[[bytes], Iterable[bytes]]
-) -> None:
+def _decompressed(body: bytearray, encoding: bytes) -> bytes | None:
+    """Return the whole text of a body, or None if that is too long or cannot be decoded."""
+    decompressor = zlib.decompressobj(32 + zlib.MAX_WBITS)  # with 32, zlib recognizes both formats
+    with suppress(zlib.error):
+        text = decompressor.decompress(body, _LARGEST_COMPRESSED_ERROR)
+        if encoding in (b"gzip", b"deflate") and decompressor.eof and not decompressor.unused_data:
+            return text
+    return None
+
+
+async def _copy(source: HttpConnection, target: HttpConnection, masker: FrameMasker | None) -> None:
     """Copy all that `source` sends after its HTTP header, until it closes. Other VPCs get a turn between the
-    parts that `convert` makes of one read.
+    parts that `masker` makes of one read.
     """
     data = source.parser.trailing_data[0]
     while True:
-        for number, part in enumerate(convert(data)):
+        for number, part in enumerate(masker.feed_in_parts(data) if masker else [data]):
             if number:
                 await asyncio.sleep(0)
             target.send_bytes(part)

@@ -49,7 +49,7 @@ class HttpConnection:
         """`piece_bytes` is the most that one event has of a body with Content-Length."""
         self.parser = h11.Connection(role, max_incomplete_event_size=LARGEST_HEAD)
         self.sent_status: int | None = None
-        """The status of the answer that was sent in the current call, without 100 Continue."""
+        """The status of the last answer that the current call gets, once it was sent."""
         self._reader = reader
         self._writer = writer
         self._unsent: list[bytes] = []
@@ -79,7 +79,7 @@ class HttpConnection:
         """Queue an event until `flush`, so that a small message takes one TLS record."""
         self._unsent += self.parser.send_with_data_passthrough(event) or ()
         status = getattr(event, "status_code", 100)  # `isinstance` is slow, as events have an abstract base
-        if status != 100:
+        if status >= 200 or status == 101:
             self.sent_status = status
 
     def send_bytes(self, data: bytes) -> None:

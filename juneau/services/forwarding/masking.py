@@ -50,7 +50,7 @@ def _escaped_forms(secret: str) -> Iterator[str]:
     yield re.sub("[<>&=']", lambda found: f"\\u{ord(found[0]):04x}", in_json)  # Gson
     yield re.sub("[<>&+'`\"]", lambda found: f"\\u{ord(found[0]):04X}", secret.replace("\\", "\\\\"))  # .NET
 
-    for unescaped in ("", "/", "!'()*"):  # most encoders, Python's `quote`, and JavaScript
+    for unescaped in ("", "/", "!'()*", "+"):  # most encoders, Python's `quote`, JavaScript, and squid
         in_url = quote(secret, safe=unescaped)
         yield in_url
         yield re.sub("%..", lambda found: found[0].lower(), in_url)

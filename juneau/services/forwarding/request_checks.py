@@ -114,7 +114,7 @@ def check(
     """The client has connected to `host` and `port`, with TLS unless `is_plain`. Raises Refusal.
 
     A caller without rules for methods sets `allows_every_method`, and then puts the headers that override the
-    method into its route.
+    method into its route. In plain HTTP, such headers and Max-Forwards are left to the company's proxy.
     """
     if not head.http_version.startswith(b"1."):
         raise Refusal(Reason.BAD_REQUEST, "the proxy speaks only HTTP/1.1, not HTTP/2")
@@ -132,13 +132,18 @@ def check(
     method = head.method.decode()
     if method in _NEVER_FORWARDED:
         raise Refusal(Reason.NO_RULE, f"no rule can allow the method {method:.16}")
-    _refuse_method_override(head, allows_every_method)
+    max_forwards = None
+    if not is_plain:
+        _refuse_method_override(head, allows_every_method)
+        max_forwards = _count_hop(method, headers)
+    elif {b"host", *_FRAMING_HEADERS}.intersection(headers.get_list(b"connection")):
+        # The proxy would remove that header, and could then take the body for a request to any host.
+        raise Refusal(Reason.BAD_REQUEST, "Connection lists Host, Content-Length or Transfer-Encoding")
     # In HTTP/1.0, Upgrade must be ignored (RFC 9110 section 7.8).
     if method == "GET" and b"websocket" in headers.get_list(b"upgrade") and not is_http_1_0:
         method = WEBSOCKET
 
-    authority = origin.authority.encode()
-    request = CheckedRequest(head, headers, method, authority, target, framing, _count_hop(method, headers))
+    request = CheckedRequest(head, headers, method, origin.authority.encode(), target, framing, max_forwards)
     if method == WEBSOCKET and request.has_body:
         raise Refusal(Reason.BAD_REQUEST, "the request for a WebSocket has a body")
     return request
