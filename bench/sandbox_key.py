@@ -9,6 +9,8 @@ loopback. The benchmark lists the goals that this table misses.
 The second has the median time of a call on a kept connection: without juneau and with the key, through
 `--allow` with the key, and through `--key` with the placeholder. The API repeats the key in its answer. The
 benchmark fails if `--key` adds more than 3 ms.
+
+The third has the same for a GET on a new connection, with its DNS lookup and handshakes. It has no goal.
 """
 
 from __future__ import annotations
@@ -47,12 +49,12 @@ _SIDES: Final = {
 _CLIENT: Final = (PYTHON, "-c", CLIENT_CODE, NAME)
 
 
-def _print_times(clients: Mapping[str, Client], rounds: int, seconds: float) -> float:
+def _print_times(clients: Mapping[str, Client], work: str, rounds: int, seconds: float) -> float:
     """Print the time of a call on each side, and return the ms that `--key` adds."""
     samples: dict[str, list[float]] = {side: [] for side in clients}
     for round_number in range(rounds):
         for side, client in in_turn(clients.items(), round_number):
-            samples[side].append(1000 * client.repeat("echo", seconds)[1])
+            samples[side].append(1000 * client.repeat(work, seconds)[1])
 
     direct = samples[_DIRECT]
     added = {side: median(times) - median(direct) for side, times in samples.items()}
@@ -60,7 +62,7 @@ def _print_times(clients: Mapping[str, Client], rounds: int, seconds: float) -> 
         [side, f"{median(times):.2f}", f"{added[side]:.2f}", str(compare(times, direct))]
         for side, times in samples.items()
     ]
-    print(markdown([WORK["echo"].title, "ms", "added ms", f"÷ {_DIRECT}"], rows))
+    print(markdown([WORK[work].title, "ms", "added ms", f"÷ {_DIRECT}"], rows), end="\n\n")
     return added[_KEYED]
 
 
@@ -89,7 +91,8 @@ def _run(folder: Path, rounds: int, seconds: float) -> None:
         }
         samples = https_calls.measure(proxies, rounds, seconds)
         missed = https_calls.print_comparison(samples, _KEYED, NGINX, _GOALS)
-        added_ms = _print_times(clients, rounds, seconds / 2)
+        added_ms = _print_times(clients, "echo", rounds, seconds / 2)
+        _print_times(clients, "connect", rounds, seconds / 2)
 
     for goal in missed:
         print(f"missed: {goal}")

@@ -24,6 +24,6 @@ def test_it_times_calls_with_a_key():
     command = sys.executable, "-m", "bench.sandbox_key", "--rounds=1", "--seconds=0.05"
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200)
     values = re.findall(r"(?m)^\| (?:without juneau|`--\w+`) \| ([\d.]+)", done.stdout)
-    assert [float(each) > 0 for each in values] == [True] * 3, done.stderr
+    assert [float(each) > 0 for each in values] == [True] * 6, done.stderr  # three sides in two tables
     beside_nginx = re.findall(r"(?m)^\| a .* \| ([\d.]+) \(one round\)", done.stdout)
     assert [float(each) > 0 for each in beside_nginx] == [True] * 4

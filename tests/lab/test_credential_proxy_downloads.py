@@ -1,4 +1,4 @@
-"""curl downloads through the credential proxy in a real worker. The server closes after each answer."""
+"""curl downloads through the credential proxy in a real worker."""
 
 import hashlib
 import random
@@ -26,6 +26,8 @@ SIZES = range(100_000, len(DATA), 24_500)
 
 
 class Files(BaseHTTPRequestHandler):
+    """It closes its connection after each answer."""
+
     def do_GET(self):
         size = int(self.path[1:])
         self.send_response(200 if self.headers["Authorization"] == f"Bearer {KEY}" else 401)
@@ -54,6 +56,25 @@ def test_200_files_have_the_right_checksums(tmp_path):
     proxy = CredentialProxyFiles(tmp_path)
     with real_worker(tmp_path, *proxy.options, env=proxy.env, settings=CREDENTIAL_PROXY_SETTINGS) as worker:
         download(worker, proxy, SIZES)
+
+
+def test_the_servers_connection_ends_with_that_of_the_pod(tmp_path):
+    class KeepsConnections(Files):
+        protocol_version = "HTTP/1.1"
+
+        def finish(self):
+            ended.append(self.client_address)
+
+    ended = []
+    proxy = CredentialProxyFiles(tmp_path)
+    with real_worker(tmp_path, *proxy.options, env=proxy.env, settings=CREDENTIAL_PROXY_SETTINGS) as worker:
+        server = worker.in_upstream(lambda: WebServer((UPSTREAM, 443), KeepsConnections))
+        server.socket = proxy.upstream_context.wrap_socket(server.socket, server_side=True)
+        url = f"https://{HOST}/{SIZES[1]}"  # this answer has a length, so the server keeps its connection
+        script = f"for n in 1 2 3; do curl -fsS --cacert {proxy.ca} {url} {url} | wc -c; done"
+        with serving(server):
+            assert worker.run_in_pod("sh", "-c", script).stdout.split() == [str(2 * SIZES[1])] * 3
+            wait_until(lambda: len(ended) == 3)
 
 
 def test_files_arrive_through_a_companys_proxy(tmp_path, require):
