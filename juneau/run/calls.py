@@ -1,20 +1,17 @@
 """Forwards a connection of the command call by call: to a host of --key, or in plain HTTP to a proxy.
 
-The forwarding is that of the credential proxy, without its rules, quotas and log. Because no rule restricts
-the method, `X-HTTP-Method-Override` passes.
+For --key, the forwarding is that of the credential proxy, without its rules, quotas and log. Because no rule
+restricts the method, `X-HTTP-Method-Override` passes.
 
-Each connection of the command reuses one connection to the server, and neither has an idle timeout. For a
-host of --key, a later connection of the command may then take that connection over.
+Each connection of the command has its own connection to the server, and neither has an idle timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from functools import partial
 from typing import Final
 
 from juneau.run import advice, say_once
@@ -23,13 +20,11 @@ from juneau.run.uploads import Uploads, unacknowledged_bytes
 from juneau.services.forwarding import request_checks, upstream
 from juneau.services.forwarding.client_connection import ClientConnection
 from juneau.services.forwarding.exchange import Route
-from juneau.services.forwarding.headers import METHOD_OVERRIDES, normalized
 from juneau.services.forwarding.http_connection import ConnectionFailed
 from juneau.services.forwarding.masking import with_escaped_forms, with_stars
 from juneau.services.forwarding.refusal import Reason, Refusal
 from juneau.services.forwarding.request_checks import CheckedRequest
 from juneau.services.forwarding.upstream import Upstream
-from juneau.services.forwarding.upstream_reuse import Sharing
 
 _PIECE_BYTES: Final = 256 * 1024
 """Large pieces of a body save CPU time. The credential proxy has smaller ones, because its tenants share one
@@ -48,14 +43,12 @@ class Calls:
         route: Callable[[CheckedRequest], Route],
         uploads: Uploads,
         resolve: upstream.Resolve | None = None,
-        sharing: Sharing | None = None,
     ) -> None:
         """Only calls for `server` pass. `route` may raise Refusal."""
         self._server = server
         self._route = route
         self._uploads = uploads
-        self._connect = partial(upstream.connect, resolve=resolve)
-        self._sharing = sharing
+        self._resolve = resolve
 
     async def serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tcp: asyncio.Transport
@@ -63,14 +56,14 @@ class Calls:
         """Forward the calls of one connection, and then close it. `tcp` is its transport below any TLS."""
         with ExitStack() as keepalive, self._uploads.track() as upload:
 
-            def watch(sock: socket.socket) -> None:
+            async def connect(server: Upstream) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+                streams = await upstream.connect(server, self._resolve)
                 keepalive.close()  # that of the previous upstream connection
-                upload.sock = sock
+                upload.sock = sock = streams[1].get_extra_info("socket")
                 keepalive.callback(Keepalive(tcp, sock).close)
+                return streams
 
-            connection = ClientConnection(
-                reader, writer, connect=self._connect, on_server=watch, piece_bytes=_PIECE_BYTES
-            )
+            connection = ClientConnection(reader, writer, connect=connect, piece_bytes=_PIECE_BYTES)
             upload.has_buffered_data = lambda: connection.has_unsent_body
             async with asyncio.TaskGroup() as tasks:
                 calls = tasks.create_task(self._forward_all(connection, writer))
@@ -97,7 +90,7 @@ class Calls:
                         is_plain=server.is_plain,
                         allows_every_method=True,
                     )
-                    await connection.forward(request, self._route(request), self._sharing)
+                    await connection.forward(request, self._route(request))
                 except Refusal as refusal:
                     if connection.has_unsent_body and refusal.reason is Reason.UPSTREAM:
                         self._uploads.on_loss()
@@ -110,11 +103,9 @@ class Calls:
                     return
 
 
-def plain_route(server: Upstream, request: CheckedRequest) -> Route:
-    """Return the route of a call in plain HTTP to the server's proxy. The client's own credentials pass."""
+def plain_route(server: Upstream) -> Route:
+    """Return the route of the calls in plain HTTP to the server's proxy."""
     proxy = server.proxy
     assert proxy is not None, "a direct connection is forwarded as bytes"
-    kept = (b"authorization", b"cookie", *METHOD_OVERRIDES)
-    headers = [each for each in request.head.headers.raw_items() if normalized(each[0]) in kept]
     masks = with_escaped_forms(with_stars(proxy.credential)) if proxy.credential else ()
-    return Route(server, headers + proxy.headers, masks)
+    return Route(server, proxy.headers, masks, report=say_once)

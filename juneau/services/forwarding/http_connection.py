@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-import socket
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import h11
 
@@ -50,7 +49,7 @@ class HttpConnection:
         """`piece_bytes` is the most that one event has of a body with Content-Length."""
         self.parser = h11.Connection(role, max_incomplete_event_size=LARGEST_HEAD)
         self.sent_status: int | None = None
-        """The status of the answer that was sent in the current call, without 100 Continue."""
+        """The status of the last answer that the current call gets, once it was sent."""
         self._reader = reader
         self._writer = writer
         self._unsent: list[bytes] = []
@@ -62,10 +61,6 @@ class HttpConnection:
         if piece_bytes > BUFFER_BYTES:
             set_read_limit(reader, piece_bytes // 2)  # it pauses its transport above twice the limit
         writer.transport.set_write_buffer_limits(BUFFER_BYTES)
-
-    @property
-    def sock(self) -> socket.socket:
-        return cast(socket.socket, self._writer.get_extra_info("socket"))
 
     def is_open(self) -> bool:
         """Return whether every write so far has succeeded. A TLS transport learns of a failure later."""
@@ -84,7 +79,7 @@ class HttpConnection:
         """Queue an event until `flush`, so that a small message takes one TLS record."""
         self._unsent += self.parser.send_with_data_passthrough(event) or ()
         status = getattr(event, "status_code", 100)  # `isinstance` is slow, as events have an abstract base
-        if status != 100:
+        if status >= 200 or status == 101:
             self.sent_status = status
 
     def send_bytes(self, data: bytes) -> None:
