@@ -30,6 +30,7 @@ from juneau.sockets.buffers import Backlog, Buffer, Inbox, Stream
 from juneau.sockets.receiving import readable
 from juneau.sockets.scope import (
     ANY,
+    LOOPBACK,
     Address,
     AddressInfo,
     BaseScope,
@@ -39,6 +40,7 @@ from juneau.sockets.scope import (
     TlsOptions,
     UdpPort,
     as_start,
+    binds_loopback,
     current,
     in_start,
     on_lookup,
@@ -461,15 +463,17 @@ async def _on_stack(
     With `route`, connect it to `remote_port` of the route's host.
     """
     is_ipv6 = ":" in str(host)
+    is_loopback = binds_loopback(host)
     if route is not None:
         host = str(route.source)
     elif not scope.is_own(host):
-        host = ANY
+        host = LOOPBACK if is_loopback else ANY
     with as_start(False):  # its protocol is a handler
         transport = PortTransport(factory(), host)
     port: UdpPort = scope.udp_server(transport, number) if number else EphemeralPort(scope, transport)
     port.only_stack = True
-    port.is_wildcard = host == ANY
+    port.is_wildcard = host in (ANY, LOOPBACK)
+    port.is_loopback = is_loopback
     if route is not None:
         port.peer = route.host, remote_port
     else:
@@ -512,8 +516,11 @@ async def _on_both_sides(
         transport.kernel = kernel
         kernel_socket = kernel.get_extra_info("socket")
         transport.is_ipv6 = kernel_socket.family == socket.AF_INET6
-        number = kernel_socket.getsockname()[1]
-        port = None if scope.stack is None else EphemeralPort(scope, transport, number)
+        host, number = kernel_socket.getsockname()[:2]
+        port = None
+        if scope.stack is not None:
+            port = EphemeralPort(scope, transport, number)
+            port.is_loopback = binds_loopback(host)
     except BaseException:
         kernel.close()
         raise

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import re
+import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -24,6 +26,11 @@ from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.types import Path
 
 ANY: Final = "0.0.0.0"
+LOOPBACK: Final = "127.0.0.1"
+_LOOPBACK_NAME: Final = re.compile(
+    r"(.+\.)?(localhost[46]?(\.localdomain[46]?)?|ip6-(localhost|loopback))\.?"
+)
+"""The names of RFC 6761 6.3, and those in the /etc/hosts of Debian and Red Hat."""
 _get_ident: Final[Callable[[], int]] = original(_thread, "get_ident")  # gevent's identifies a greenlet
 
 Address: TypeAlias = tuple[Any, ...]
@@ -32,6 +39,25 @@ AddressInfo: TypeAlias = tuple[int, int, int, str, Address]
 """A row of the result of `getaddrinfo`."""
 Connection: TypeAlias = tuple[asyncio.Transport, asyncio.BaseProtocol]
 _Found = TypeVar("_Found", bound=Sequence[AddressInfo])
+
+
+def binds_loopback(host: object) -> bool:
+    """Return whether the host of a `bind` or a server, or each host of a list, is on loopback.
+
+    No name is looked up: that would block, and the machine's own name may resolve to 127.0.1.1.
+    """
+    if isinstance(host, bytes | bytearray):
+        host = host.decode("latin-1")
+    if isinstance(host, Iterable) and not isinstance(host, str):
+        return all(map(binds_loopback, host))
+
+    text = str(host).lower().partition("%")[0]
+    with suppress(ValueError):
+        ipv6 = IPv6Address(text)
+        return (ipv6.ipv4_mapped or ipv6).is_loopback
+    with suppress(OSError):
+        return socket.inet_aton(text)[0] == 127  # like `bind`, it also reads "127.1"
+    return _LOOPBACK_NAME.fullmatch(text) is not None
 
 
 class Route(NamedTuple):
@@ -93,6 +119,8 @@ class UdpPort(ABC):
         """Whether the code has bound the wildcard address rather than an address of the stack. Only then may
         a service's port with a fixed number also send to the node's network.
         """
+        self.is_loopback = False
+        """Whether the code has bound a loopback address, which closes the port to Pods."""
 
     def listen(self, *, is_ipv6: bool) -> asyncio.Future[None] | None:
         """Start to receive. Return a future that is done once the port is bound, or None if it is already.
@@ -204,6 +232,10 @@ class Scope(BaseScope, ABC):
         self.account = None if stack is None else stack.scheduler.account
         self.closers: dict[Callable[[], None], None] = {}
         """The functions that close the scope's UDP ports at its end, as an ordered set."""
+        self.exposes_loopback = False
+        """Whether Pods reach the ports that are bound to loopback. That holds only for a program without a
+        class, until it opens another kind of port.
+        """
 
     @abstractmethod
     def route(self, host: object, *, only_stack: bool = False) -> Route | None:
@@ -232,7 +264,7 @@ class Scope(BaseScope, ABC):
     ) -> ScopedServer:
         """Return a TCP server for `port` that does not listen yet. With port 0, a free one is chosen.
 
-        `host` does not restrict the server, which listens at all of the service's addresses. `options` are
+        The server listens at all of the service's addresses, unless `host` is on loopback. `options` are
         keyword arguments of `AsyncStack.create_server`.
         """
 

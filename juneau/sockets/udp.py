@@ -67,6 +67,8 @@ class EphemeralPort(UdpPort):
                 self.scope.loop.call_exception_handler(context)
 
     def _accepts(self, datagram: Datagram) -> bool:
+        if self.is_loopback:
+            return False
         try:
             sender = address(datagram.remote)[0]
             route = self.scope.route(sender, only_stack=self.only_stack)

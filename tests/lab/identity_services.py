@@ -32,7 +32,7 @@ class Who(VirtualService):
         runner = web.ServerRunner(web.Server(self.http, access_log=None))
         await runner.setup()
         await web.TCPSite(runner, port=80).start()
-        await uvicorn.Server(uvicorn.Config(asgi, port=81, lifespan="off", log_config=None)).serve()
+        await uvicorn.Server(uvicorn.Config(asgi, "0.0.0.0", 81, lifespan="off", log_config=None)).serve()
 
     async def http(self, request):
         pod = request.get_extra_info("pod")

@@ -25,13 +25,15 @@ from pymodbus.simulator import DataType, SimData, SimDevice
 
 from juneau.services import VirtualService
 
+HOST = "127.0.0.1" if __name__ == "__main__" else "0.0.0.0"
+
 
 class Modbus(VirtualService):
     offset = 10
 
     async def serve(self, vpc):
         registers = SimData(0, count=100, values=17, datatype=DataType.REGISTERS)
-        await StartAsyncTcpServer(context=SimDevice(1, [registers]), address=("127.0.0.1", 5020))
+        await StartAsyncTcpServer(context=SimDevice(1, [registers]), address=(HOST, 5020))
 
 
 class Mqtt(VirtualService):
@@ -67,7 +69,7 @@ class Uvicorn(VirtualService):
 
     async def serve(self, vpc):
         await uvicorn.Server(
-            uvicorn.Config(app, port=8001, log_level="error", timeout_keep_alive=600)
+            uvicorn.Config(app, HOST, port=8001, log_level="error", timeout_keep_alive=600)
         ).serve()
 
 
@@ -80,16 +82,14 @@ class Aiohttp(VirtualService):
 
         runner = web.ServerRunner(web.Server(handle))
         await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 8002).start()
+        await web.TCPSite(runner, HOST, 8002).start()
 
 
 class Smtp(VirtualService):
     offset = 17
 
     async def serve(self, vpc):
-        await asyncio.get_running_loop().create_server(
-            partial(SMTP, self, hostname="mail"), "127.0.0.1", 8025
-        )
+        await asyncio.get_running_loop().create_server(partial(SMTP, self, hostname="mail"), HOST, 8025)
 
     async def handle_NOOP(self, server, session, envelope, path):
         return b"250 " + page(path, "").removesuffix(b"\n")
@@ -99,7 +99,7 @@ class Hypercorn(VirtualService):
     offset = 12
 
     async def serve(self, vpc):
-        await serve(app, Config.from_mapping(keep_alive_timeout=600))
+        await serve(app, Config.from_mapping(bind=[f"{HOST}:8000"], keep_alive_timeout=600))
 
 
 class Greeter:
@@ -119,7 +119,7 @@ class Grpc(VirtualService):
     async def serve(self, vpc):
         server = Server([Greeter()])
         with graceful_exit([server]):
-            await server.start("127.0.0.1", 50051)
+            await server.start(HOST, 50051)
             await server.wait_closed()
 
 

@@ -15,6 +15,7 @@ import pytest
 from juneau.model.denials import MAX_LINES
 from tests.docs.doc_blocks import block
 from tests.run.run_machine import PAGE, PYTHON, TIMEOUT_S, UID, WITH_PYTHON
+from tests.servers import consoles
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 
@@ -78,6 +79,12 @@ def test_a_pattern_has_a_certificate_for_each_of_its_names(user, cwd, pattern):
     (cwd / "mock.py").write_text(FILES.format("/usr"))
     urls = URL, URL.replace("api", "a.b.c")
     assert user.ok(f"--serve={pattern}=mock.py:app", "curl", "-sS", *urls) == "hello\n" * 2
+
+
+def test_a_console_on_loopback_is_closed_to_the_command(user, cwd):
+    shutil.copy(consoles.__file__, cwd)
+    script = "for port in 80 7001; do (head -n 1 </dev/tcp/a.test/$port) 2>/dev/null || echo closed; done"
+    assert user.ok("--serve=a.test=consoles.py:Shop", "bash", "-c", script) == "hello\nclosed\n"
 
 
 def test_the_mock_of_the_page(caller, cwd):

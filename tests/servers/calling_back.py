@@ -7,24 +7,24 @@ from juneau.services import VpcService
 
 class CallsBack(VpcService, connects_to_pods=True):
     async def serve(self, vpc):
-        await plain_servers.calls_back()
+        await plain_servers.calls_back("0.0.0.0")
 
 
 class AnyioUdp(CallsBack):
     async def serve(self, vpc):
-        await plain_servers.anyio_udp()
+        await plain_servers.anyio_udp("0.0.0.0")
 
 
 class AddReader(CallsBack):
     async def serve(self, vpc):
-        await plain_servers.add_reader()
+        await plain_servers.add_reader("0.0.0.0")
 
 
 class Tftp(CallsBack):
     async def serve(self, vpc):
-        await plain_servers.tftp()
+        await plain_servers.tftp("0.0.0.0")
 
 
 class TftpConnected(CallsBack):
     async def serve(self, vpc):
-        await plain_servers.tftp_connected()
+        await plain_servers.tftp_connected("0.0.0.0")

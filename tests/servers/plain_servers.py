@@ -161,10 +161,10 @@ def anyio_listener():
     anyio.run(main)
 
 
-async def anyio_udp():
+async def anyio_udp(local_host="127.0.0.1"):
     import anyio
 
-    async with await anyio.create_udp_socket(local_host="127.0.0.1", local_port=PORT) as udp:
+    async with await anyio.create_udp_socket(local_host=local_host, local_port=PORT) as udp:
         async for data, (host, port) in udp:
             async with await anyio.create_connected_udp_socket(host, port) as answering:
                 await answering.send(data)
@@ -185,7 +185,7 @@ async def sock_accept():
                 clients.create_task(handle((await loop.sock_accept(listener))[0]))
 
 
-async def add_reader():
+async def add_reader(host="127.0.0.1"):
     def answer():
         data, peer = sock.recvfrom(2000)
         with socket.socket(type=socket.SOCK_DGRAM) as other:
@@ -193,7 +193,7 @@ async def add_reader():
 
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
-        sock.bind(("127.0.0.1", PORT))
+        sock.bind((host, PORT))
         asyncio.get_running_loop().add_reader(sock.fileno(), answer)
         try:
             await asyncio.Event().wait()
@@ -218,7 +218,7 @@ class Transfer(asyncio.DatagramProtocol):
             self.transport.sendto(b"\0\3" + (done + 1).to_bytes(2) + FILE[done * 512 :][:512], self.peer)
 
 
-async def tftp(is_connected=False):
+async def tftp(host="127.0.0.1", is_connected=False):
     loop, transfers = asyncio.get_running_loop(), set()
 
     class Requests(asyncio.DatagramProtocol):
@@ -226,7 +226,7 @@ async def tftp(is_connected=False):
             where = {"remote_addr": peer} if is_connected else {"local_addr": ("0.0.0.0", 0)}
             transfers.add(loop.create_task(loop.create_datagram_endpoint(partial(Transfer, peer), **where)))
 
-    await loop.create_datagram_endpoint(Requests, ("127.0.0.1", PORT))
+    await loop.create_datagram_endpoint(Requests, (host, PORT))
     await asyncio.Event().wait()
 
 
@@ -260,7 +260,7 @@ async def dual_stack_udp():
         await asyncio.Event().wait()
 
 
-async def calls_back():
+async def calls_back(host="127.0.0.1"):
     async def handle(reader, writer):
         port = int(await reader.readline())
         _, back = await asyncio.open_connection(writer.get_extra_info("peername")[0], port)
@@ -268,7 +268,7 @@ async def calls_back():
         back.close()
         writer.close()
 
-    await (await asyncio.start_server(handle, "127.0.0.1", PORT)).serve_forever()
+    await (await asyncio.start_server(handle, host, PORT)).serve_forever()
 
 
 async def quic():

@@ -171,7 +171,7 @@ async def anyio():
             await client.send(BEGINNING)
             await interruption()
 
-    async with await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=PORT) as listener:
+    async with await anyio.create_tcp_listener(local_host="0.0.0.0", local_port=PORT) as listener:
         await listener.serve(handle)
 
 

@@ -73,7 +73,7 @@ def test_a_request_belongs_to_its_vpc(form, app):
 
 def test_also_if_uvicorn_resets_the_context():
     async def main():
-        config = uvicorn.Config(asgi, log_config=None)
+        config = uvicorn.Config(asgi, "0.0.0.0", log_config=None)
         config.reset_contextvars = True  # what its versions 0.39 to 0.44 always do
         await uvicorn.Server(config).serve()
 

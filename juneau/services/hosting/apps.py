@@ -30,6 +30,7 @@ from juneau.services.hosting.uvicorn_internals import header_limit, wsgi_protoco
 from juneau.services.hosting.uvicorn_internals import server as uvicorn_server
 from juneau.services.hosting.wsgi import Wsgi
 from juneau.services.limits import GRACE_S
+from juneau.sockets.scope import service_scope
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -98,6 +99,10 @@ class ProgramService(FunctionService):
         self._port = port
 
     async def serve(self, vpc: Vpc) -> None:
+        scope = service_scope()
+        assert scope is not None
+        scope.exposes_loopback = True  # its only server may bind loopback by default, as uvicorn does
+
         try:
             result = await call_program(self._handle)
         except Exception as error:

@@ -13,7 +13,7 @@ import socket
 import typing
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Executor
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import replace
 from ssl import SSLContext
 from subprocess import Popen
@@ -41,6 +41,7 @@ from juneau.services.hosting.web_servers import reset_failed_django_setup
 from juneau.services.open_transports import TransportsOfScope
 from juneau.sockets.scope import (
     ANY,
+    LOOPBACK,
     Address,
     AddressInfo,
     Connection,
@@ -50,6 +51,7 @@ from juneau.sockets.scope import (
     ScopedServer,
     TlsOptions,
     UdpPort,
+    binds_loopback,
     in_start,
 )
 
@@ -57,6 +59,7 @@ _EPHEMERAL: Final = range(49_152, 65_536)
 MOST_PORTS: Final = 256
 _ATTEMPTS: Final = 100
 """The most candidates that are tried when a TCP server asks for port 0. Then it fails with EADDRINUSE."""
+_in_loopback_handler: Final = ContextVar("in_loopback_handler", default=False)
 
 Port: TypeAlias = tuple[Protocol, int]
 
@@ -72,6 +75,12 @@ class Binder(typing.Protocol):
     def is_taken(self, proto: Protocol, port: int) -> bool:
         """Return whether the service listens at this port already."""
 
+    def has_ports(self) -> bool:
+        """Return whether the service listens at any port that Pods reach."""
+
+    def warn_of_loopback(self, proto: Protocol, port: int) -> None:
+        """Log that Pods cannot reach this port."""
+
     def offer_port(self) -> int:
         """Return a candidate TCP port for a server that asks for port 0, which may be taken already. Return 0
         if there is no candidate this time; the caller then calls this method again.
@@ -84,6 +93,9 @@ class Binder(typing.Protocol):
 
     def drain(self, listener: Listener) -> object:
         """Stop accepting connections for this listener. Open connections stay."""
+
+    def reset_drained(self) -> object:
+        """Begin to reset the remaining connections of all drained listeners."""
 
     async def reset(self) -> None:
         """Unbind all that the service's code has opened, and reset its connections."""
@@ -109,6 +121,8 @@ class OpenServers(Scope):
     def __init__(self, binder: Binder, router: Router | None = None) -> None:
         super().__init__(None if router is None else router.stack)
         self.listeners: dict[Port, Listener] = {}
+        self.has_idle_server = False
+        """Whether a server was opened on loopback, beside other ports of the service that Pods reach."""
         self.opened: Callable[[], object] = lambda: None
         """A callback that is called whenever the port of a new server has been bound."""
         self.on_sent_to_node: Callable[[object], None] = lambda host: None
@@ -195,7 +209,7 @@ class OpenServers(Scope):
         self, factory: ProtocolFactory, host: object, port: int, options: Mapping[str, object]
     ) -> ScopedServer:
         """Return a TCP server that does not listen yet. `host` selects no address, because a service has one
-        in each Subnet.
+        in each Subnet. It only tells whether the server is on loopback.
         """
         return OpenedServer(self, factory, host, port, options)
 
@@ -232,11 +246,14 @@ class OpenServers(Scope):
     def is_upstream(self, host: str) -> bool:
         return host in self.binder.upstreams
 
-    def add(self, listener: Listener, *, is_ipv6: bool = False) -> asyncio.Future[None]:
+    def add(
+        self, listener: Listener, *, is_ipv6: bool = False, is_loopback: bool = False
+    ) -> asyncio.Future[None]:
         """Begin to listen at once, and return a future that is done when the port is bound.
 
-        Many servers open a port for IPv4 and for IPv6. If the port is open here for the other IP family, do
-        nothing and return a finished future: the first listener gets all clients.
+        A listener on loopback stays idle, and its future is done at once, unless `exposes_loopback` is set.
+        Many servers open a port for IPv4 and for IPv6. If the port is open here for the other IP family, the
+        listener stays idle too: the first one gets all clients.
 
         Otherwise, raise OSError if the service has the port open already. Also raise it if the service has
         left the VPC. The future raises OSError if binding fails in every Subnet.
@@ -245,6 +262,23 @@ class OpenServers(Scope):
         if self.is_closed:
             raise OSError(errno.EADDRNOTAVAIL, f"port {listener.port}: the service has left this VPC")
         done: asyncio.Future[None] = self.loop.create_future()
+        if is_loopback and not self.exposes_loopback:
+            self.binder.warn_of_loopback(*port)
+            if self.binder.has_ports():  # otherwise the service has not started, as it serves no Pod
+                self.has_idle_server = True
+                self.opened()
+            done.set_result(None)
+            return done
+
+        if self.exposes_loopback and not is_loopback:
+            # The program's ports so far are all on loopback, and were not meant for Pods after all.
+            self.exposes_loopback = False
+            for earlier in list(self.listeners.values()):
+                self.binder.warn_of_loopback(earlier.proto, earlier.port)
+                self.remove(earlier)
+            # Wait with the reset, because a port that is still being bound is drained only afterwards.
+            done.add_done_callback(lambda _: self.binder.reset_drained())
+
         if port in self.listeners and self._is_ipv6[port] != is_ipv6:
             done.set_result(None)
             return done
@@ -271,19 +305,6 @@ class OpenServers(Scope):
             asyncio.ensure_future(self.binder.bind(listener)).add_done_callback(finish)
         return done
 
-    async def listen(self, listener: Listener, *, is_ipv6: bool = False) -> None:
-        """Open the listener's port, and wait until it is bound. If the port is open here for the other IP
-        family (IPv4 or IPv6), do nothing: the first listener gets all clients.
-
-        Raises OSError if the service has left the VPC, has opened the port already in any other way, or
-        binding fails in every Subnet.
-        """
-        try:
-            await self.add(listener, is_ipv6=is_ipv6)
-        except asyncio.CancelledError:
-            self.remove(listener)
-            raise
-
     def remove(self, listener: Listener) -> None:
         """Close the listener at once, if it is open. Its open connections stay."""
         port = listener.proto, listener.port
@@ -295,6 +316,7 @@ class OpenServers(Scope):
         """Forget all listeners, which the caller must unbind, and close all other sockets of this scope."""
         self.listeners.clear()
         self._is_ipv6.clear()
+        self.has_idle_server = False
         for close in list(self.closers):
             close()
 
@@ -334,13 +356,22 @@ class OpenedServer(ScopedServer):
         options: Mapping[str, object],
     ) -> None:
         """Create a server that does not listen yet. If `port` is 0, a free one is chosen."""
-        options = {**options, "context": servers.context(), "transport_class": cut_streams.OfOwnServer}
+        # Passive FTP binds the local address of its client's connection. For a client of a server on
+        # loopback, Linux would have reported a loopback address.
+        is_own = servers.is_own(host)
+        self._is_loopback = _in_loopback_handler.get() if is_own else binds_loopback(host)
+        context = servers.context()
+        context.run(_in_loopback_handler.set, self._is_loopback)
+
+        options = {**options, "context": context, "transport_class": cut_streams.OfOwnServer}
         ssl = cast(SSLContext | None, options.pop("ssl", None))
         self.socket_options = cast(OptionValues, options["socket_options"])
         self.listener = Listener(Protocol.TCP, port or servers.free_port(), None, factory, ssl, options)
         self._servers = servers
         self._is_ipv6 = isinstance(host, str) and ":" in host
-        self._host = str(host) if servers.is_own(host) else ANY
+        self._host = LOOPBACK if self._is_loopback else ANY
+        if is_own:
+            self._host = str(host)
         self._closed: asyncio.Future[None] = servers.loop.create_future()
         self._is_serving = False
 
@@ -357,23 +388,26 @@ class OpenedServer(ScopedServer):
         return self._is_serving
 
     def listen(self) -> asyncio.Future[None]:
-        """Begin to listen at once, and return a future that is done when the port is bound. If the port is
-        open for the other IP family, this server stays idle.
+        """Begin to listen at once, and return a future that is done when the port is bound. The server may
+        stay idle: see `OpenServers.add`.
 
         Raises OSError if the port is taken or the service has left the VPC. The future raises OSError if
         binding fails in every Subnet.
         """
-        bound = self._servers.add(self.listener, is_ipv6=self._is_ipv6)
+        bound = self._servers.add(self.listener, is_ipv6=self._is_ipv6, is_loopback=self._is_loopback)
         self._is_serving = True
         return bound
 
     async def start_serving(self) -> None:
-        """Listen, unless the server does so already or is closed. If the port is open for the other IP
-        family, this server stays idle. Raises OSError if the port is taken or cannot be bound.
-        """
-        if not self._is_serving and not self._closed.done():
-            await self._servers.listen(self.listener, is_ipv6=self._is_ipv6)
-            self._is_serving = True
+        """Listen, unless the server does so already or is closed. Raises OSError as `listen` does."""
+        if self._is_serving or self._closed.done():
+            return
+        try:
+            await self.listen()
+        except BaseException:
+            self._is_serving = False
+            self._servers.remove(self.listener)
+            raise
 
     async def serve_forever(self) -> None:
         await self.start_serving()

@@ -29,7 +29,7 @@ class Listeners(typing.Protocol):
     node_sockets: NodeSockets
 
     def is_upstream(self, host: str) -> bool: ...
-    def add(self, listener: Listener, *, is_ipv6: bool = False) -> asyncio.Future[None]: ...
+    def add(self, listener: Listener, *, is_ipv6: bool, is_loopback: bool) -> asyncio.Future[None]: ...
     def remove(self, listener: Listener) -> None: ...
 
 
@@ -57,7 +57,7 @@ class ServerPort(UdpPort):
         self._is_closed = False
 
     def listen(self, *, is_ipv6: bool) -> asyncio.Future[None]:
-        return self._listeners.add(self._listener, is_ipv6=is_ipv6)
+        return self._listeners.add(self._listener, is_ipv6=is_ipv6, is_loopback=self.is_loopback)
 
     def send(self, data: bytes, addr: Address) -> bool:
         host = str(addr[0]).removeprefix(MAPPED)

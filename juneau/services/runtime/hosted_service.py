@@ -95,6 +95,7 @@ class HostedService:
         VPC, by VPC name. It is kept to warn if two VPCs share one application.
         """
         self.shares_app = False
+        self.reported_loopback_ports: set[Port] = set()
 
         self.subnets: dict[str, set[str]] = {}
         """The names of the Subnets where the service has an address, by VPC name."""

@@ -33,7 +33,9 @@ log = logging.getLogger(__name__)
 
 SLOW_S: Final = 30.0
 """A start that takes longer is reported as an error, but goes on."""
-_NO_SERVER: Final = "it has ended without an open server (open one with asyncio, or return an application)"
+_NO_SERVER: Final = (
+    "it has ended without an open server (open one at 0.0.0.0 with asyncio, or return an application)"
+)
 _START_LOCKS: Final[WeakValueDictionary[int, asyncio.Lock]] = WeakValueDictionary()
 """The lock that the life cycles of an event loop share, by the loop's `id`."""
 

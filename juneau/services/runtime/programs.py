@@ -19,8 +19,8 @@ from juneau.services.runtime.resource_cleanup import ScopeCleanup
 from juneau.sockets.scope import as_start
 
 NO_SERVER_YET: Final = (
-    "it has not opened a server yet (its startup still waits, or a thread or C code listens, which no Pod can"
-    f" reach; if so, {USE_DAEMONSET})"
+    "it has not opened a server yet (its startup still waits, or it binds loopback instead of 0.0.0.0, or a"
+    f" thread or C code listens, which no Pod can reach; if so, {USE_DAEMONSET})"
 )
 
 
@@ -133,6 +133,6 @@ class ServeProgram(Program):
 
 async def keep_servers_open(servers: OpenServers) -> None:
     """If `serve` has returned with an open server, wait to be cancelled, as `loop.run_forever()` would."""
-    if servers.listeners:
+    if servers.listeners or servers.has_idle_server:
         with own_tasks.hidden():
             await asyncio.Event().wait()

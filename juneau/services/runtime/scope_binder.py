@@ -14,6 +14,7 @@ from juneau.services.draining import DrainEvent
 from juneau.services.framework import SHARED_APP, Listener
 from juneau.services.hosting import web_servers
 from juneau.services.hosting.uvicorn_internals import connections as uvicorn_connections
+from juneau.services.runtime.background_tasks import BackgroundTasks
 from juneau.services.runtime.binding_table import BindingTable, log
 from juneau.services.runtime.desired_bindings import ListenerId
 from juneau.services.runtime.hosted_service import ALL_VPCS, HostedService
@@ -25,6 +26,7 @@ class Host(Interface):
     bindings: BindingTable
     drain_event: DrainEvent
     offer_port: Callable[[], int]
+    tasks: BackgroundTasks
     update_lock: asyncio.Lock
 
     def update_soon(self, subnets: Collection[str]) -> asyncio.Future[None]: ...
@@ -50,6 +52,18 @@ class ScopeBinder:
 
     def is_taken(self, proto: Protocol, port: int) -> bool:
         return self._hosted.listener(self._vpc, proto, port) is not None
+
+    def has_ports(self) -> bool:
+        return bool(self._hosted.listeners(self._vpc))
+
+    def warn_of_loopback(self, proto: Protocol, port: int) -> None:
+        if (proto, port) not in self._hosted.reported_loopback_ports:  # each VPC opens the same ports
+            self._hosted.reported_loopback_ports.add((proto, port))
+            log.warning(
+                "service %s: Pods cannot reach %s port %d, which is bound to loopback"
+                " (bind 0.0.0.0 to open it)",
+                *(self._hosted.service.name, proto.name, port),
+            )
 
     def _names(self, listener: Listener, *, is_link_local: bool = False) -> list[ListenerId]:
         name = self._hosted.service.name
@@ -78,6 +92,10 @@ class ScopeBinder:
 
     def drain(self, listener: Listener) -> None:
         self._host.bindings.drain(self._names(listener) + self._names(listener, is_link_local=True))
+
+    def reset_drained(self) -> None:
+        subnets = self._hosted.subnets_of(self._vpc)
+        self._host.tasks.start(self._host.bindings.end_drained(self._hosted.service.name, subnets))
 
     async def reset(self) -> None:
         """Prepare the restart of a failed service: unbind its ports here, and reset their connections."""

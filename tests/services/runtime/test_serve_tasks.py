@@ -46,7 +46,7 @@ def server_for(*names, port=7):
     return program
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1", None, "::"])
+@pytest.mark.parametrize("host", ["0.0.0.0", None, "::"])
 async def test_each_vpc_has_a_server_of_its_own(host):
     async with node(Program(server_for(host))) as n:
         await until(lambda: not n.host.report.is_starting)
@@ -140,12 +140,47 @@ async def test_servers_that_make_their_sockets_themselves():
             writer.close()
 
         sock = ScopedSocket(socket.AF_INET, socket.SOCK_STREAM)
-        sock.bind(("127.0.0.1", 80))
+        sock.bind(("0.0.0.0", 80))
         await asyncio.start_server(handle, sock=sock)
 
     async with node(Program(program)) as n:
         await until(lambda: not n.host.report.is_starting)
         assert await n.fetch(b"hello\n", 80) == b"hello\n"
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_serve_with_only_a_loopback_server_runs_beside_declared_ports(waits):
+    class WithPort(Program):
+        tcp_ports = (7,)
+
+    async def program(vpc):
+        server = await asyncio.start_server(print, "127.0.0.1", 7001)
+        if waits:
+            await server.serve_forever()
+
+    async with node(WithPort(program)) as n:
+        await until(lambda: not n.host.report.is_starting)
+        assert [row.error for row in n.host.report.status()] == ["", ""]
+        with pytest.raises(ConnectionRefusedError):
+            await n.connect(7001)
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1"])
+async def test_a_socket_that_was_bound_at_import_listens_at_that_address(host):
+    class Listening(VirtualService):
+        offset = 3
+        tcp_ports = (7,)
+
+        async def start(self):
+            sock.listen()
+
+    with ScopedSocket() as sock:
+        sock.bind((host, 0))
+        port = sock.getsockname()[1]
+        async with node(Listening()) as n:
+            ports = {binding.spec.addr.port for binding in n.registry.bindings()}
+            sock.close()
+    assert ports == ({7} if host == "127.0.0.1" else {7, port})
 
 
 async def test_sockets_for_upstream_servers_stay_ordinary():
