@@ -142,7 +142,8 @@ async def start_protocol(
     loop = driver.loop
     waiter: asyncio.Future[None] = loop.create_future()
     try:
-        protocol = outer = protocol_factory()
+        protocol = protocol_factory()
+        outer: Any = protocol
         made: asyncio.Future[None] | None = waiter
         if ssl:
             made = None
@@ -164,27 +165,19 @@ async def start_protocol(
         conn.abort(driver.clock())
         driver.wake()
         raise
-    return await handed_over(transport, outer, waiter, tls=bool(ssl)), protocol
 
-
-async def handed_over(transport: TcpTransport, outer: Any, waiter: asyncio.Future[None], *, tls: bool) -> Any:
-    """Wait for `connection_made`, or with `tls` for the TLS handshake. Return the transport that the
-    application uses.
-
-    `outer` is the protocol of `transport`, which is the TLS protocol if `tls` is true. `waiter` is completed
-    when the wait is over. If the wait fails, `transport` is closed.
-    """
     app_transport: asyncio.Transport = transport
-    if tls:
+    if ssl:
         app_transport = tls_transport_of(outer)
     else:
-        waiter.get_loop().call_soon(wake, waiter)  # after connection_made, if the transport has no `waiter`
+        loop.call_soon(wake, waiter)  # after connection_made, if the transport has no `waiter`
     try:
         await waiter
     except BaseException:
         transport.close()
+        del waiter  # it has the error, whose traceback has this frame
         raise
-    return app_transport
+    return app_transport, protocol
 
 
 def wake(waiter: asyncio.Future[None]) -> None:

@@ -187,13 +187,14 @@ def listen(driver: Driver, endpoint: Endpoint, backlog: int, user: object) -> Tc
 
 
 class Server(asyncio.AbstractServer):
-    """Behaves as `asyncio.Server` of CPython 3.13, on every Python version and loop.
+    """Behaves as `asyncio.Server` of CPython 3.13.16, on every Python version and loop.
 
     `close` stops accepting and leaves open connections alone, and `wait_closed` waits for them to end.
     """
 
     _waits_for_clients = True
-    """Whether `wait_closed` of a closed server waits for its connections. Before Python 3.12.1, it did not.
+    """Whether `wait_closed` of a closed server waits for its connections, so that `serve_forever` must close
+    them. Before Python 3.12.1, it did not.
     """
 
     def __init__(self, driver: Driver, endpoints: list[Endpoint], options: ServerOptions) -> None:
@@ -358,12 +359,14 @@ class Server(asyncio.AbstractServer):
         """Close every connection normally: after unsent data, and with close_notify in TLS."""
         for transport in tuple(self._transports):
             app_transport(transport).close()
+            transport.close()  # TLS would wait for the client's close_notify
 
     def abort_clients(self) -> None:
         for transport in tuple(self._transports):
             transport.abort()
 
     async def serve_forever(self) -> None:
+        """Serve until this call is cancelled or the server is closed, and then close every connection."""
         if self._serve_forever_future is not None:
             raise RuntimeError(f"server {self!r} is already being awaited on serve_forever()")
         if self._endpoints is None:
@@ -376,7 +379,9 @@ class Server(asyncio.AbstractServer):
         except asyncio.CancelledError:
             try:
                 self.close()
-                await self.wait_closed()
+                if self._waits_for_clients:
+                    self.close_clients()
+                    await self.wait_closed()
             finally:
                 raise
         finally:

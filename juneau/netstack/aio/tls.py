@@ -14,6 +14,8 @@ from juneau.netstack.aio.asyncio_internals import (
     SSLProtocol,
     feed_buffered_protocol,
     mark_over_tls,
+    reader_of,
+    take_unread,
     tls_transport_of,
 )
 from juneau.netstack.aio.tls_protocol import TlsProtocol
@@ -112,6 +114,11 @@ async def start_tls(
     # would then ask to stay half-open, which TLS cannot, and asyncio would log a warning.
     mark_over_tls(protocol)
 
+    # A client need not wait for this call, so its ClientHello may be in a stream's reader already.
+    reader = reader_of(protocol) if server_side else None
+    if reader is not None:
+        received += take_unread(reader)
+
     def connect() -> None:
         tls.connection_made(transport)
         if received:
@@ -125,5 +132,6 @@ async def start_tls(
         transport.close()
         begin.cancel()
         resume.cancel()
+        del waiter  # it has the error, whose traceback has this frame
         raise
     return tls_transport_of(tls)

@@ -12,8 +12,7 @@ These are the details, and the rarer differences of the stack's transports, stre
   write buffer has the limit 0 and is empty, because anyio closes every connection in that way.
 - After `close()`, the stack sends the remaining data, and calls `connection_lost(None)` without waiting for
   the peer.
-- On the server's side, `StreamWriter.start_tls` passes what the reader already holds to TLS, because a
-  client's first TLS message often arrives with the end of the TCP handshake.
+- On the server's side, `start_tls` passes what a stream's reader already holds to TLS, on every Python.
 - While reading is paused, TLS buffers 16 KiB instead of asyncio's 256 KiB. If more data and then a reset
   arrive, the application learns of the reset only when it resumes reading, as without TLS.
 - A paused stream reports a reset at once if it has no unread data, so a handler learns that its client has

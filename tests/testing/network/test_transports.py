@@ -7,6 +7,7 @@ import select
 import signal
 import socket
 import struct
+import sys
 from contextlib import closing
 from contextvars import ContextVar
 from socket import IPPROTO_IP, IPPROTO_TCP, SOL_SOCKET
@@ -213,6 +214,21 @@ def test_a_udp_port_can_be_opened_again_after_connection_lost(run_pair):
             return sock.recv(9, socket.MSG_DONTWAIT) + sock.recv(9, socket.MSG_DONTWAIT)
 
     assert run_pair(serve, ask) == b"12"
+
+
+def test_a_cancelled_serve_forever_ends_although_a_client_stays():
+    async def closes_client():
+        accepted = asyncio.Future()
+        server = await asyncio.start_server(lambda _, writer: accepted.set_result(writer), "127.0.0.1", 0)
+        forever = asyncio.create_task(server.serve_forever())
+        _, client = await asyncio.open_connection(*server.sockets[0].getsockname())
+        with closing(client), closing(await accepted) as writer:
+            forever.cancel()
+            await asyncio.wait([forever])
+            return writer.is_closing()
+
+    # Python 3.11 neither closes its clients nor waits for them.
+    assert simulated(closes_client()) == (sys.version_info >= (3, 12, 1))
 
 
 def test_wait_closed_waits_for_clients_only_if_this_python_does():
