@@ -140,7 +140,8 @@ class _Child:
         # Ctrl-C is for this process. Blocked in the worker, because servers may install a handler for it.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            self.process = subprocess.Popen([*program, json.dumps(config), str(fds[0])], pass_fds=fds)
+            arguments = [json.dumps(config), str(fds[0]), str(os.getpid())]
+            self.process = subprocess.Popen([*program, *arguments], pass_fds=fds)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             theirs.close()

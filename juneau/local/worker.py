@@ -39,6 +39,7 @@ from juneau.services.framework import USE_ASYNCIO
 from juneau.services.hosting import own_log, process_exit
 from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
+from juneau.services.limits import GRACE_S, STOP_GRACE_S
 from juneau.services.load import ServiceReference, load_package, packages
 from juneau.services.runtime import life_cycle, standalone
 from juneau.services.runtime.programs import StartStopProgram
@@ -343,7 +344,16 @@ def _capture(fd: int) -> Observer:
     return observer
 
 
-def main(config: str, channel_fd: str) -> None:
+def _exit_after(parent: int) -> None:
+    """Exit if the parent was killed, even if an import or a handler blocks the main thread."""
+    while os.getppid() == parent:
+        time.sleep(1)
+    time.sleep(GRACE_S + STOP_GRACE_S)  # the parent would have allowed that for an orderly stop
+    os._exit(1)
+
+
+def main(config: str, channel_fd: str, parent: str) -> None:
+    threading.Thread(target=_exit_after, args=[int(parent)], daemon=True).start()
     log_levels.configure()
     own_log.separate("juneau")
     raise_file_limit(_OPEN_FILES)

@@ -15,8 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
-from juneau.services import secret_files
-from juneau.services.hosting.endless_imports import endless_line
+from juneau.services import import_watch, secret_files
 
 _JUNEAU: Final = Path(__file__).parents[1]
 
@@ -118,7 +117,6 @@ def _import_file(reference: str, path: Path) -> ModuleType:
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
         raise LoadError(f"load {reference}: {path} is not a Python file (rename it to {path.stem}.py)")
-    _refuse_endless(reference, path)
 
     # As in any import, the module is registered before it runs: dataclasses look it up there. Its directory
     # comes last in the path, so that a file beside it hides no library.
@@ -128,7 +126,8 @@ def _import_file(reference: str, path: Path) -> ModuleType:
         sys.path.append(str(path.parent))
 
     try:
-        spec.loader.exec_module(module)
+        with import_watch.watched():
+            spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:
         del sys.modules[name]  # or the next attempt would return the incomplete module
         if isinstance(error, LoadError):
@@ -247,11 +246,8 @@ def _import_module(reference: str, name: str) -> ModuleType:
     if _in_working_directory(name.partition(".")[0]) and str(Path.cwd()) not in sys.path:
         sys.path.append(str(Path.cwd()))
     try:
-        if name not in sys.modules:
-            spec = importlib.util.find_spec(name)
-            if spec and spec.origin:
-                _refuse_endless(reference, Path(spec.origin))
-        return importlib.import_module(name)
+        with import_watch.watched():
+            return importlib.import_module(name)
     except LoadError:
         raise
     except ModuleNotFoundError as error:
@@ -262,15 +258,6 @@ def _import_module(reference: str, name: str) -> ModuleType:
         raise LoadError(f"load {reference}: {short(error)}") from error
     except (Exception, SystemExit) as error:
         raise LoadError(f"load {reference}: {short(error)}") from error
-
-
-def _refuse_endless(reference: str, path: Path) -> None:
-    line = endless_line(path)
-    if line:
-        raise LoadError(
-            f"load {reference}: line {line} of {path.name} runs a server, so the import would never end"
-            ' (put it under `if __name__ == "__main__":`)'
-        )
 
 
 def _suggest(name: str, module: ModuleType) -> str:
@@ -285,6 +272,8 @@ def short(error: BaseException) -> str:
     """Return the error with the innermost place outside juneau in its traceback, such as `KeyError: 'x'
     (app.py, line 3)`. For SystemExit, return advice instead.
     """
+    if isinstance(error, import_watch.EndlessImport):
+        return str(error)
     if isinstance(error, SystemExit):
         return f"it exits when it is imported, with {error!r} (move that into a function)"
     if isinstance(error, SyntaxError):

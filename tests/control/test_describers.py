@@ -302,6 +302,13 @@ async def test_an_edited_record_counts_as_missing():
     assert records.description("key") == []
 
 
+@pytest.mark.slow
+async def test_an_import_that_serves_is_stopped(shop):
+    with pytest.raises(LoadError, match=r"line 5 of described_shop\.py runs a server on port \d+"):
+        async with shop("import socket; socket.create_server(('127.0.0.1', 0)).accept()"):
+            pass
+
+
 async def test_an_invalid_variable_is_named(shop, monkeypatch):
     monkeypatch.setenv(package_env.VARIABLE, "[]")
     with pytest.raises(LoadError, match=f"{package_env.VARIABLE}: not of the form"):

@@ -315,3 +315,10 @@ def test_the_line_of_the_page_loads_nothing_that_its_command_has_left(user, cwd)
     for _ in range(2):
         assert json.loads(user.ok("--serve=api.example.com=mock.py:app", "sh", "-c", script))["id"] == 7
     assert not (cwd.parent / "hidden/ran").exists()
+
+
+def test_a_handler_that_serves_at_import_is_stopped(user, cwd):
+    (cwd / "script.py").write_text("import flask\napp = flask.Flask('script')\napp.run(port=0)\n")
+    done = user.run("--serve=a.test=script.py:app", "true")
+    assert "line 3 of script.py runs a server on port " in done.stderr
+    assert done.returncode

@@ -27,7 +27,7 @@ Start reading at `apps`, which makes a service of such a server, and then `open_
     uvicorn_internals   adapts uvicorn; its docstring is the checklist for a new version
     server_shutdown, pending_shutdowns, web_servers   stop web servers, and adapt hypercorn and aiohttp
     cut_responses, cut_streams   reset a connection whose response or handler did not finish
-    native_servers, endless_imports   refuse what cannot run
+    native_servers    refuses servers that listen in C code
     task_exits        keeps `sys.exit` of one task or callback from ending the process
     own_tasks         which tasks the code of a service sees
     process_exit      ends a process of services
