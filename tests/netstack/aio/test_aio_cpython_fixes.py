@@ -13,7 +13,7 @@ from asyncio import base_events, selector_events, sslproto
 import pytest
 
 from juneau.netstack.aio import start_tls
-from tests.netstack.aio.aio_backends import Recorder, addr_of, is_uvloop_kernel
+from tests.netstack.aio.aio_backends import SERVER, Recorder, addr_of, is_uvloop_kernel
 from tests.timing.waiting import until
 
 
@@ -23,6 +23,10 @@ def skip_unless_fixed(backend, original, sign_of_fix):
         backend.name == "kernel" and sign_of_fix not in inspect.getsource(original)
     ):
         pytest.skip("this loop has the defect")
+
+
+def upgrade_of(backend):
+    return asyncio.get_running_loop().start_tls if backend.name == "kernel" else start_tls
 
 
 @pytest.mark.parametrize("end", ["cancel", "close"])
@@ -75,7 +79,7 @@ async def test_a_plain_function_that_raises_loses_its_client(backend, tls, error
 
 async def test_start_tls_gets_the_hello_that_asyncios_reader_holds(backend, tls):
     skip_unless_fixed(backend, base_events.BaseEventLoop.start_tls, "_stream_reader")
-    upgrade = asyncio.get_running_loop().start_tls if backend.name == "kernel" else start_tls
+    upgrade = upgrade_of(backend)
 
     async def handle(reader, writer):
         await until(lambda: reader._buffer)
@@ -96,6 +100,20 @@ async def test_start_tls_gets_the_hello_that_asyncios_reader_holds(backend, tls)
     assert peer.data == b"secret"
 
 
+async def test_start_tls_leaves_a_client_its_unread_data(pair, tls):
+    async def handle(reader, writer):
+        writer.write(b"banner")
+        await writer.start_tls(tls.server)
+        writer.close()
+
+    server = await pair.server.start_server(handle, port=25)
+    reader, writer = await pair.client.open_connection(SERVER, 25)
+    await until(lambda: reader._buffer)
+    await writer.start_tls(tls.client, server_hostname="service.test")
+    assert await reader.read() == b"banner"
+    server.close()
+
+
 @pytest.mark.parametrize("upgrades", [False, True])
 async def test_the_error_of_a_handshake_is_in_no_cycle(backend, tls, upgrades):
     skip_unless_fixed(backend, base_events.BaseEventLoop.start_tls, "waiter = None")
@@ -106,8 +124,8 @@ async def test_the_error_of_a_handshake_is_in_no_cycle(backend, tls, upgrades):
     async def fail():
         try:
             if upgrades:
-                _, writer = await backend.open_connection(addr_of(server))
-                await writer.start_tls(tls.client, server_hostname="other.test")
+                ends = await backend.create_connection(asyncio.Protocol, addr_of(server))
+                await upgrade_of(backend)(*ends, tls.client, server_hostname="other.test")
             else:
                 await backend.create_connection(
                     Recorder, addr_of(server), ssl=tls.client, server_hostname="other.test"

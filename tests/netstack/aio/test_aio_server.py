@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from juneau.netstack.aio.tls_protocol import LACKS_CLOSE_NOTIFY
 from tests.netstack.aio.aio_backends import SERVER, Backend, Pair, Recorder, Tls, addr_of, is_uvloop_kernel
 from tests.timing.waiting import until
 
@@ -146,16 +147,12 @@ async def test_close_clients_sends_close_notify_in_tls(pair: Pair, tls: Tls) -> 
         SERVER, 443, ssl=tls.client, server_hostname="service.test"
     )
     assert await within(reader.readexactly(2)) == b"hi"
-    (transport,) = server._transports
-    lost: list[Any] = []
-    tls_protocol: Any = transport.get_protocol()
-    tls_protocol._call_eof_received = lambda: lost.append("close_notify")
     server.close()
     server.close_clients()
     assert await within(reader.read()) == b""
+    assert not writer.get_extra_info(LACKS_CLOSE_NOTIFY)
     writer.close()
     await within(server.wait_closed())
-    assert set(lost) == {"close_notify"}  # sslproto reports it twice if the FIN arrives with it
 
 
 async def test_failing_factory(pair: Pair, errors: list[dict[str, Any]]) -> None:

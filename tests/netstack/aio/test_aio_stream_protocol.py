@@ -116,7 +116,7 @@ async def test_start_tls_drains_first_and_then_moves_the_stream_to_the_new_trans
     assert not upgrade.done()
     protocol.resume_writing()
     await upgrade
-    assert streams.start_tls.call_args.kwargs["received"] == b""  # only a server gets a handshake unasked
+    assert not streams.start_tls.call_args.kwargs["server_side"]
 
     protocol.data_received(bytes(100))
     encrypted.pause_reading.assert_called_once()
