@@ -39,7 +39,7 @@ _FIXED_PORTS: Final = range(1, 32_768)
 """The ports below the ephemeral ones, which clients have."""
 _SERVING_FUNCTIONS: Final = {"serve_forever", "run_forever", "accept", "select"}
 _DEBUGGERS: Final = {"debugpy", "pydevd", "_pydevd_bundle", "bdb"}
-_ADVICE: Final = 'put it under `if __name__ == "__main__":`'
+ADVICE: Final = 'put it under `if __name__ == "__main__":`'
 
 
 class EndlessImport(SystemExit):
@@ -113,11 +113,9 @@ class _Watch:
         daemons = frames.keys() - self._earlier_threads - _threads_that_delay_exit()
         if len(ports) > sum(_is_serving(frames[each]) for each in daemons):
             listed = ", ".join(map(str, sorted(ports)))
-            self.problem = (
-                f"{place} runs a server on port {listed}, so the import would never end ({_ADVICE})"
-            )
+            self.problem = f"{place} runs a server on port {listed}, so the import would never end ({ADVICE})"
         elif warns:
-            log.warning("the import still waits in %s (if that never ends, %s)", place, _ADVICE)
+            log.warning("the import still waits in %s (if that never ends, %s)", place, ADVICE)
 
     def _stop(self, can_interrupt: bool) -> None:
         for _ in range(_MOST_INTERRUPTS):

@@ -278,11 +278,14 @@ def short(error: BaseException) -> str:
         return f"it exits when it is imported, with {error!r} (move that into a function)"
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error.msg} ({error.filename}, line {error.lineno})"
-    place = ""
+    place = function = ""
     for frame, line in traceback.walk_tb(error.__traceback__):
         file = frame.f_code.co_filename
+        function = frame.f_code.co_name
         if not Path(file).is_relative_to(_JUNEAU) and not file.startswith("<frozen "):
             place = f" ({Path(file).name}, line {line})"
+    if isinstance(error, PermissionError) and function == "listen":  # a sandbox refuses it
+        place += f"; a server cannot listen at import ({import_watch.ADVICE})"
     if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(secret_files.DIRECTORY)):
         place += "; only a worker has the Secret, so read it in a lifespan, or give `app` a function"
     return f"{type(error).__name__}: {error}{place}"

@@ -23,6 +23,7 @@ from juneau.model.settings_questions import NoVerdict, collect_questions
 from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import InvalidSettings, ServerNotAllowed, read
 from juneau.services import LoadError
+from tests.netstack.aio.aio_backends import LOOPBACK
 from tests.timing.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems confine no describer")
@@ -303,9 +304,17 @@ async def test_an_edited_record_counts_as_missing():
 
 
 @pytest.mark.slow
-async def test_an_import_that_serves_is_stopped(shop):
-    with pytest.raises(LoadError, match=r"line 5 of described_shop\.py runs a server on port \d+"):
-        async with shop("import socket; socket.create_server(('127.0.0.1', 0)).accept()"):
+@pytest.mark.parametrize(
+    ("server", "cause"),
+    [
+        (f"socket.create_server(('{LOOPBACK}', 0)).accept()", "a server cannot listen at import"),
+        (f"socketserver.UDPServer(('{LOOPBACK}', 5300), None).serve_forever()", "runs a server on port 5300"),
+    ],
+    ids=["tcp", "udp"],
+)
+async def test_an_import_that_serves_is_stopped(shop, server, cause):
+    with pytest.raises(LoadError, match=f"{cause}.*__main__"):
+        async with shop(f"import socket, socketserver; {server}"):
             pass
 
 

@@ -15,13 +15,13 @@ FLASK = "import flask\napp = flask.Flask('script')\napp.run(port=0)\n"
 ADVICE = '(put it under `if __name__ == "__main__":`)'
 LOCAL = ["serve", "script.py:app", "--local", "--local-port", "0"]
 SERVES_IN_WORKER = """
-import os, socket
+import os, socketserver
 from juneau.services import VpcService
 class Script(VpcService):
     tcp_ports = (80,)
     async def handle_tcp(self, reader, writer): pass
 if os.getuid():  # the lab itself imports the file as root
-    socket.create_server(("127.0.0.1", 0)).accept()
+    socketserver.UDPServer(("127.0.0.1", 5300), None).serve_forever()  # the sandbox refuses TCP's listen
 """
 
 
@@ -35,7 +35,7 @@ def check_refusal(done):
     "command",
     [
         [*JUNEAU, *LOCAL, "--exec", "true"],
-        [*JUNEAU, "fuzz", "script.py:app"],
+        [*JUNEAU, "fuzz", "script.py:app", "--send", "hello"],
         [sys.executable, "-c", "from juneau.testing.services import *; ServiceNetwork('script.py:app')"],
     ],
     ids=["serve --local", "fuzz", "test kit"],
@@ -55,11 +55,8 @@ def test_serve_in_a_lab(tmp_path):
 @pytest.mark.root
 def test_a_worker(tmp_path):
     (tmp_path / "script.py").write_text(SERVES_IN_WORKER)
-    with (
-        pytest.raises(AssertionError, match=r"line 8 of script\.py runs a server on port "),
-        real_worker(tmp_path, f"--service={tmp_path}/script.py:Script"),
-    ):
-        pass
+    with real_worker(tmp_path, f"--service={tmp_path}/script.py:Script") as worker:
+        assert "line 8 of script.py runs a server on port 5300" in worker.lab.log()
 
 
 def test_a_worker_that_is_stuck_in_its_import_ends_with_a_killed_command(tmp_path):
