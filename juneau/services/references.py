@@ -275,7 +275,7 @@ def short(error: BaseException) -> str:
     if isinstance(error, import_watch.EndlessImport):
         return str(error)
     if isinstance(error, SystemExit):
-        return f"it exits when it is imported, with {error!r} (move that into a function)"
+        return f"it exits when it is imported, with {error!r} ({import_watch.ADVICE})"
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error.msg} ({error.filename}, line {error.lineno})"
     place = function = ""
