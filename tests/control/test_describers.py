@@ -23,6 +23,7 @@ from juneau.model.settings_questions import NoVerdict, collect_questions
 from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import InvalidSettings, ServerNotAllowed, read
 from juneau.services import LoadError
+from tests.netstack.aio.aio_backends import LOOPBACK
 from tests.timing.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems confine no describer")
@@ -300,6 +301,21 @@ async def test_an_edited_record_counts_as_missing():
     records = Records(ConfigMap({"key": "{"}), "juneau-system", "webhook")
     await records.read()
     assert records.description("key") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("server", "cause"),
+    [
+        (f"socket.create_server(('{LOOPBACK}', 0)).accept()", "a server cannot listen at import"),
+        (f"socketserver.UDPServer(('{LOOPBACK}', 5300), None).serve_forever()", "runs a server on port 5300"),
+    ],
+    ids=["tcp", "udp"],
+)
+async def test_an_import_that_serves_is_stopped(shop, server, cause):
+    with pytest.raises(LoadError, match=f"{cause}.*__main__"):
+        async with shop(f"import socket, socketserver; {server}"):
+            pass
 
 
 async def test_an_invalid_variable_is_named(shop, monkeypatch):
