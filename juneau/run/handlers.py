@@ -90,7 +90,7 @@ def _handles_udp(function: Any) -> bool:
 
 
 class _WithAliases:
-    """A wrapper of a TCP/IP stack. The first TCP server that a service creates on it also listens at the
+    """A wrapper of a TCP/IP stack. The first open TCP server of a service also listens at the
     ports of that service's --serve option.
     """
 
@@ -108,15 +108,17 @@ class _WithAliases:
         served = self._served.get(service)
         if served is None:  # DNS
             return await self._stack.create_server(factory, host, port, **options)
+        servers = _Servers()
         ports = [port]
-        if self._first.setdefault(service, port) == port:
+        first_port, first = self._first.get(service, (port, servers))
+        if first_port == port or first.is_closed:  # a program's console on loopback closes at its next server
+            self._first[service] = port, servers
             ports += served.ports
 
         def with_tls() -> asyncio.BaseProtocol:
             tls: TlsServer = self._tls[served]
             return tls.wrap(factory())
 
-        servers = _Servers()
         try:
             for each in dict.fromkeys(ports):
                 if each in served.tls_ports and not options.get("ssl"):
@@ -134,7 +136,10 @@ class _Servers(list[Any]):
     them.
     """
 
+    is_closed = False
+
     def close(self) -> None:
+        self.is_closed = True
         for server in self:
             server.close()
 

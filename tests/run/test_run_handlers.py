@@ -87,6 +87,20 @@ def test_a_console_on_loopback_is_closed_to_the_command(user, cwd):
     assert user.ok("--serve=a.test=consoles.py:Shop", "bash", "-c", script) == "hello\nclosed\n"
 
 
+def test_the_ports_of_the_option_move_from_a_programs_console_to_its_public_server(user, cwd):
+    (cwd / "program.py").write_text("""
+import asyncio
+
+async def main():
+    await asyncio.start_server(lambda _, writer: writer.write(b"console\\n"), "127.0.0.1", 7001)
+    public = await asyncio.start_server(lambda _, writer: writer.write(b"hello\\n"), "0.0.0.0", 7000)
+    await public.serve_forever()
+""")
+    assert (
+        user.ok("--serve=a.test=program.py:main", "bash", "-c", "head -n 1 </dev/tcp/a.test/80") == "hello\n"
+    )
+
+
 def test_the_mock_of_the_page(caller, cwd):
     (cwd / "mock.py").write_text(block(PAGE, "mock", "python"))
     _juneau, _run, *arguments = shlex.split(block(PAGE, "serve", "sh").replace("\\\n", ""))

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import random
 from collections import Counter
 from contextlib import suppress
 
@@ -171,6 +172,32 @@ async def test_vpcs_that_stall_are_refused_and_a_quiet_vpc_makes_progress(new_vp
         vpc.may_read.set()
         assert {await size_of(reader) for reader in of_vpc} == {512 * KIB if verb == b"drain" else 6}
         assert not vpc.errors
+    await until(lambda: budget.held == 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(5))
+async def test_drawn_transfers_all_complete_while_their_buffers_shrink_and_grow(new_vpc, tls, seed):
+    async def transfer(connection, verb, piece_size, delay_s):
+        size = max(piece_size, 512 * KIB)
+        await asyncio.sleep(delay_s)
+        reader, writer = connection
+        writer.write(b"%s %d %d\n" % (verb, size, piece_size))
+        if verb == b"upload":
+            writer.write(bytes(size))
+        await asyncio.sleep(delay_s)
+        assert await size_of(reader) == (size if verb == b"drain" else len(str(size)))
+
+    draw = random.Random(seed)
+    budget = MemoryBudget(BUDGET)
+    transfers = []
+    for vpc in [await new_vpc(budget, tls=each) for each in (None, None, tls)]:
+        asyncio.get_running_loop().call_later(draw.random(), vpc.may_read.set)
+        for _ in range(12):
+            verb = draw.choice([b"drain", b"drain", b"upload"])
+            piece_size = draw.choice([256, 2 * KIB, 64 * KIB, MIB])
+            transfers.append(transfer(await vpc.connect(), verb, piece_size, draw.random() / 4))
+    await asyncio.wait_for(asyncio.gather(*transfers), 100)
     await until(lambda: budget.held == 0)
 
 
