@@ -102,6 +102,27 @@ def test_a_server_reads_and_parses_no_faster_than_it_responds(server, monkeypatc
         assert 0 < net.run(client(), on=net.pod("blue")) <= (64 + 256) * 1024  # the limit, and one read
 
 
+@pytest.mark.parametrize("server", ["httptools", "h11"])
+def test_the_body_of_a_client_that_has_left_is_freed_while_its_request_goes_on(server):
+    async def hang(scope, receive, send):
+        assert scope["type"] == "http"
+        requests.append(receive.__self__)
+        await asyncio.sleep(600)
+
+    async def client():
+        _, writer = await asyncio.open_connection("shop", 8000)
+        writer.write(post(0, bytes(50_000))[:-1])
+        await asyncio.sleep(1)
+        before = len(requests[0].body)
+        writer.transport.abort()
+        await asyncio.sleep(1)
+        return before, len(requests[0].body)
+
+    requests = []
+    with ServiceNetwork(type("Shop", (VpcService,), {}, app=hang, server_options={"http": server})) as net:
+        assert net.run(client(), on=net.pod("blue")) == (49_999, 0)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["httptools", "h11"])
 def test_a_thousand_requests_get_their_responses_in_order(server):

@@ -120,6 +120,7 @@ with ServiceNetwork(service) as net:
         net.run(get(service.name), on=net.pod(vpc))
 """
 PIPELINING = "the limit on the memory that a client's pipelined requests take"
+BOTH_LIMITS = "the limits on the size of a request's header, and on pipelined requests"
 
 
 def copy_uvicorn(folder, old, new):
@@ -151,7 +152,7 @@ def errors_while_serving(folder, target, libraries):
     [
         ("pipeline", "Shop", "HttpToolsProtocol.pipeline", f"{PIPELINING}, with httptools"),
         ("httptools_impl", "Shop", "httptools_impl.HttpToolsProtocol", "the size of a request's header"),
-        ("http_protocol_class", "own_server", "Config.http_protocol_class", PIPELINING),
+        ("http_protocol_class", "own_server", "Config.http_protocol_class", BOTH_LIMITS),
         ("cycle", "WsgiShop", "H11Protocol.cycle", "an early response"),
         ("LifespanOn", "app", "uvicorn.lifespan.on.LifespanOn", "shut down only after the last VPC"),
     ],
@@ -177,7 +178,7 @@ def test_a_server_with_a_new_parser_of_uvicorn_is_reported(tmp_path):
     shutil.copy(parsers / "httptools_impl.py", parsers / "new_impl.py")
 
     [error] = errors_while_serving(tmp_path, "own_server", libraries)
-    assert f"which juneau cannot patch, so this protection is missing: {PIPELINING}" in error
+    assert f"which juneau cannot patch, so this protection is missing: {BOTH_LIMITS}" in error
 
 
 @pytest.mark.slow

@@ -44,6 +44,12 @@ STALLED_READER_BYTES: Final = 128 * 1024
 """What a protocol is assumed to hold while it leaves received data in the stack: a full StreamReader. That
 counts for the stack's memory budget.
 """
+MIN_COUNTED_BYTES: Final = 4 * 1024
+MAX_COUNTED_BYTES: Final = 2 * STALLED_READER_BYTES
+"""While memory is short, a protocol is assumed to hold the data that it has not answered, if that is within
+these limits. Thousands of uploads would otherwise fill their protocols' buffers before the first one pauses.
+A protocol that has taken more without a pause must be consuming its data.
+"""
 MAX_STALLED_WRITER_BYTES: Final = 1024 * 1024
 """A paused writer is assumed to hold its next piece, of the size of the write buffer, but at most this much.
 """
@@ -83,9 +89,10 @@ class ConnectionDataPump:
         "_burst_began_at", "_burst_writes", "_context", "_delivered_portions", "_delivers_after_iteration",
         "_eof_received", "_in_context", "_is_buffered_protocol", "_is_reader_stalled", "_is_writer_stalled",
         "_is_yielding", "_read_ahead_until", "_read_portions", "_read_scheduled", "_scheduler", "_started",
-        "_takes_views", "_tcp", "_transport", "_wakes_at_burst", "_wakes_at_delivery", "_writes_since_read",
-        "_yielding_readers", "closing", "conn", "eof_written", "high_water", "is_like_kernel", "lost",
-        "low_water", "paused", "protocol", "protocol_paused", "read_chunk", "resets_on_close", "snd_limit",
+        "_takes_views", "_tcp", "_transport", "_unconsumed_bytes", "_wakes_at_burst", "_wakes_at_delivery",
+        "_writes_since_read", "_yielding_readers", "closing", "conn", "eof_written", "high_water",
+        "is_like_kernel", "lost", "low_water", "paused", "protocol", "protocol_paused", "read_chunk",
+        "resets_on_close", "snd_limit",
     )  # fmt: skip
 
     def __init__(
@@ -120,6 +127,7 @@ class ConnectionDataPump:
         self._delivers_after_iteration = False  # further data waits until it has
         self._eof_received = False
         self._is_reader_stalled = False  # reading is paused, and data waits
+        self._unconsumed_bytes = 0  # an estimate of the delivered bytes that the protocol holds
         self._delivered_portions: Portions | None = None  # most connections never need these two
         self._read_portions: Portions | None = None
         self._yielding_readers = 0  # the tasks between `begin_read_yield` and `end_read_yield`
@@ -200,8 +208,23 @@ class ConnectionDataPump:
             self._is_reader_stalled = True
             self._count_protocols_buffers()
 
+    def _note_delivery(self, size: int) -> None:
+        """Estimate what the protocol holds, just before it gets `size` more bytes."""
+        if self._takes_views:  # a StreamReader tells what it has kept, and `relay` keeps nothing
+            protocol: Any = self.protocol
+            reader = reader_of(protocol)
+            self._unconsumed_bytes = 0 if reader is None else unread_bytes(reader)
+        else:
+            self._unconsumed_bytes += size
+        if self._unconsumed_bytes > MIN_COUNTED_BYTES or self.conn.application_bytes:
+            self._count_protocols_buffers()
+
     def _count_protocols_buffers(self) -> None:
-        size = STALLED_READER_BYTES if self._is_reader_stalled else 0
+        size = 0
+        if self._is_reader_stalled:
+            size = STALLED_READER_BYTES
+        elif MIN_COUNTED_BYTES < self._unconsumed_bytes <= MAX_COUNTED_BYTES:
+            size = self._unconsumed_bytes
         if self._is_writer_stalled:
             size += min(self.buffered(), MAX_STALLED_WRITER_BYTES)
         self.conn.set_application_bytes(0 if self.lost else size)
@@ -211,8 +234,9 @@ class ConnectionDataPump:
             return
         self.paused = False
         self._eof_received = False  # asyncio and uvloop report it again; `start_tls` then fails at once
-        if self._is_reader_stalled:
-            self._is_reader_stalled = False
+        self._is_reader_stalled = False
+        self._unconsumed_bytes = 0
+        if self.conn.application_bytes:
             self._count_protocols_buffers()
 
         rcv = self.conn.rcv
@@ -338,6 +362,12 @@ class ConnectionDataPump:
         # its portion is less than a whole chunk.
         may_read_ahead = waiting_bytes > READ_CHUNK and size == self.read_chunk
         self._read_ahead_until = scheduler.clock() + QUICK_US if may_read_ahead else 0
+
+        tcp = self._tcp
+        if tcp.budget.held > tcp.budget.plenty or self._unconsumed_bytes:
+            self._note_delivery(min(size, waiting_bytes))
+            if not rcv.chunks.size:
+                return  # the connection was reset, to keep the budget
 
         # A protocol that has answered the last data with one write will probably do so again.
         if self._writes_since_read == 1:
@@ -491,6 +521,10 @@ class ConnectionDataPump:
             return
         self._writes_since_read += 1
         self._scheduler.on_write()
+        if self._unconsumed_bytes:
+            self._unconsumed_bytes = 0
+            if conn.application_bytes:
+                self._count_protocols_buffers()
 
         queue_end = conn.snd.queue.end
         tcp = self._tcp

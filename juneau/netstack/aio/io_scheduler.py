@@ -151,6 +151,7 @@ class Scheduler:
     def use_account(self, account: CpuAccount) -> None:
         """Run the application's code through `account`. Packets and TCP's timeouts do not wait for it."""
         self.account = account
+        self.stack.tcp.application_backlog = account.waiting.__len__
         self.call_soon = account.call_soon
         self._call_soon_uncharged = account.call_soon_uncharged
         self._own_context = account.context.copy()

@@ -9,8 +9,8 @@ connections. Its open connections go on, and may use the rest of the budget. `se
 only when the whole budget is used up.
 
 A new connection holds nothing until it stalls, so the share cannot refuse thousands that come at once. So the
-number of connections grows in one second by no more than the budget could hold. The clients of further ones
-repeat their SYN, and by then it is known whether the earlier ones stall.
+number of connections grows in one second by no more than the free budget could hold. The clients of further
+ones repeat their SYN, and by then it is known whether the earlier ones stall.
 """
 
 from __future__ import annotations
@@ -48,14 +48,23 @@ class MemoryBudget:
         if self.limit == _UNLIMITED:
             return True
         if now >= self._second_ends_at:
-            self._second_ends_at = now + SECOND
-            self._connections_before = {each: each.connection_count for each in self.stacks}
-            self.growth = 0
-        if self.growth * _STALLED_BYTES < self.limit:
+            self._begin_second(now)
+        if self.growth * _STALLED_BYTES < self.limit - self.held:
             return True
 
         own_growth = stack.connection_count - self._connections_before.get(stack, 0)
         return own_growth * _STALLED_BYTES < self.guaranteed
+
+    def _begin_second(self, now: Micros) -> None:
+        """Connections still count as new if their application has not come to them yet."""
+        self._second_ends_at = now + SECOND
+        self._connections_before = {}
+        self.growth = 0
+        for stack in self.stacks:
+            most = self.share(stack.held_bytes) // _STALLED_BYTES  # or one busy stack would slow down all
+            waiting = min(stack.application_backlog(), stack.connection_count, most)
+            self._connections_before[stack] = stack.connection_count - waiting
+            self.growth += waiting
 
     def add(self, stack: TcpContext) -> None:
         self.stacks.append(stack)

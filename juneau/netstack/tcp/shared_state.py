@@ -108,6 +108,8 @@ class TcpContext:
         self._application_bytes = 0  # of all connections
         self.on_reset_for_memory: Callable[[], None] = lambda: None
         """Tells the driver that there are events and packets, which a write on another stack has caused."""
+        self.application_backlog: Callable[[], int] = lambda: 0
+        """Returns how many of the application's callbacks wait, because it has used up its time."""
         self.tune(settings)
         self.counters = counters
         self.events = events

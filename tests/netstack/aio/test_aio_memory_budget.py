@@ -264,6 +264,27 @@ async def test_a_burst_of_connections_waits_but_not_those_of_a_quiet_vpc(new_vpc
     await until(lambda: busy.tcp.connection_count == 50)
 
 
+async def test_connections_count_as_new_until_their_application_has_caught_up(new_vpc):
+    budget = MemoryBudget(8 * MIB)  # it could hold 32 stalled connections, and a lone VPC's share 8
+    vpcs = [await new_vpc(budget) for _ in range(4)]
+    for vpc in vpcs:
+        for _ in range(8):
+            await vpc.connect()
+        await vpc.settled()
+
+    def admitted(seconds_later):
+        return [budget.admits_connection(vpc.tcp, now + seconds_later * 1_000_000) for vpc in vpcs]
+
+    now = vpcs[0].pair.clock()
+    for vpc in vpcs:
+        vpc.tcp.application_backlog = lambda: 1_000
+    assert admitted(5) == [False] * 4
+
+    for vpc in vpcs[1:]:
+        vpc.tcp.application_backlog = lambda: 0
+    assert admitted(10) == [True] * 4
+
+
 async def test_a_writer_goes_on_if_its_buffer_shrinks_while_it_only_yields(new_vpc):
     async def send(reader, writer):
         for _ in range(BURST_WRITES):  # the last write pauses the protocol, so that `drain` yields
@@ -297,6 +318,29 @@ async def test_a_vpc_that_holds_received_data_is_reset_before_a_quiet_one(new_vp
     send_quota.enforce_budget(budget)
     assert (uploading.counters["tcp.out_of_memory"], uploading.tcp.held_bytes) == (1, 0)
     assert await size_of(download) == 2 * MIB
+
+
+async def test_a_protocols_unanswered_data_counts_while_memory_is_short(new_vpc):
+    class Collecting(asyncio.Protocol):
+        def connection_made(self, transport):
+            transports.append(transport)
+
+    async def held_after(size):
+        writer.write(bytes(size))
+        await vpc.settled()
+        return vpc.tcp.held_bytes
+
+    budget, transports = MemoryBudget(BUDGET), []
+    vpc, other = await new_vpc(budget), await new_vpc(budget)
+    await other.ask(b"flood", 2 * MIB)
+    await vpc.pair.server.create_server(Collecting, SERVER, 81)
+    _, writer = await vpc.pair.client.open_connection(SERVER, 81)
+
+    assert [await held_after(1_000), await held_after(50_000)] == [0, 51_000]
+    transports[0].write(b"an answer")
+    await until(lambda: vpc.tcp.held_bytes == 0)
+    assert [await held_after(200_000), await held_after(200_000)] == [200_000, 0]  # it must be consuming them
+    writer.transport.abort()
 
 
 async def test_a_stack_that_leaves_the_budget_frees_its_part(new_vpc):

@@ -36,7 +36,7 @@ WITH_H11: Final = Protection(
     f"{_WHAT}, with h11",
     {
         H11_PROTOCOL: "handle_events() on_response_complete() conn cycle flow",
-        H11_REQUEST: "more_body",
+        H11_REQUEST: "body disconnected more_body",
         _FLOW_CONTROL: "resume_reading() read_paused",
         "h11:Connection": "_receive_buffer",
     },
@@ -45,7 +45,7 @@ WITH_HTTPTOOLS: Final = Protection(
     f"{_WHAT}, with httptools",
     {
         HTTPTOOLS_PROTOCOL: "on_response_complete() connections cycle flow pipeline transport",
-        HTTPTOOLS_REQUEST: "more_body scope",
+        HTTPTOOLS_REQUEST: "body disconnected more_body scope",
         _FLOW_CONTROL: "pause_reading() resume_reading()",
     },
 )
@@ -117,6 +117,14 @@ def _stay_paused() -> None:
     pass
 
 
+def _free_body(cycle: Any) -> None:
+    """Free the body of a request whose client has left. uvicorn no longer passes it on, but would keep it for
+    as long as the application runs.
+    """
+    if cycle is not None and cycle.disconnected:
+        cycle.body = cycle.body[:0]
+
+
 def _h11_class(base: Any) -> type:
     class PipelinedH11(base):  # type: ignore[misc]
         """h11 parses one request at a time, and keeps the rest in its buffer."""
@@ -130,6 +138,10 @@ def _h11_class(base: Any) -> type:
             # The next request may be incomplete. If it is not, `handle_events` pauses again before any read.
             _set_backlog(self.flow, 0)
             base.on_response_complete(self)
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            base.connection_lost(self, exc)
+            _free_body(self.cycle)
 
     return PipelinedH11
 
@@ -157,6 +169,10 @@ def _httptools_class(base: Any) -> type:
             base.on_response_complete(self)  # this begins the next request, which will resume reading
             if self._unparsed and not self.pipeline and not self.transport.is_closing():
                 self._parse(self._unparsed)
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            base.connection_lost(self, exc)
+            _free_body(self.cycle)
 
         def _parse(self, data: bytes) -> None:
             start = 0
