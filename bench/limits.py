@@ -68,6 +68,7 @@ LIMITS: Final = {
     "bad_service.reset": Limit(3, "s", "until the clients of a killed worker are reset"),
     "stalled_downloads.memory": Limit(50, "%", "of a worker's, if 100 VPCs each try 100 stalled downloads"),
     "stalled_uploads.memory": Limit(50, "%", "the same with uploads; a further VPC's download completes"),
+    "stalled_uploads.admitted": Limit(80, "%", "the same if all connect first; their handlers never end"),
     "busy_vpcs.timer": Limit(1, "s", "delay of a timer beside 100 busy VPCs and a flood of datagrams"),
     "two_workers.cost": Limit(1.05, "times", "a request's CPU time in two workers, against one equally busy"),
     "two_workers.time": Limit(1 / 1.2, "times", "their time for the same number of requests"),

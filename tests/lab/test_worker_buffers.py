@@ -189,7 +189,11 @@ def test_stalled_connections_of_many_vpcs_leave_memory_for_another(tmp_path, kin
         assert tenants.download("quiet", 20) == "complete"
         time.sleep(effort(test=1, bench=10))  # Pods retransmit what the worker had no room for
         assert tenants.download("quiet", 20) == outcome(earlier) == "complete"
-        measure(f"stalled_{kind}.memory", 100 * tenants.peak_mib() / MEMORY_MIB)
+
+        # A reset ends a download. But the handler of an upload goes on waiting, and keeps its own memory.
+        keeps_handlers = kind == "uploads" and start_all is not start_one_by_one
+        figure = "stalled_uploads.admitted" if keeps_handlers else f"stalled_{kind}.memory"
+        measure(figure, 100 * tenants.peak_mib() / MEMORY_MIB)
 
         # Only connections that were open before their VPC's share was full can use up the whole budget.
         metrics = scrape(tenants.lab)

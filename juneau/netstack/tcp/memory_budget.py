@@ -49,7 +49,9 @@ class MemoryBudget:
             return True
         if now >= self._second_ends_at:
             self._begin_second(now)
-        if self.growth * _STALLED_BYTES < self.limit - self.held:
+
+        # Even a full budget must let quiet stacks open pools of connections, most of which never stall.
+        if self.growth * _STALLED_BYTES < max(self.limit - self.held, self.limit // 4):
             return True
 
         own_growth = stack.connection_count - self._connections_before.get(stack, 0)
