@@ -37,6 +37,10 @@ Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 _DELIVERY_CHECK_S: Final = 0.1
 QUIET_S = 1.0
 """A peer that has sent and taken nothing for this long is assumed to have finished its answer."""
+_ANSWER_S: Final = 20.0
+"""How long a TLS peer that has got all data and EOF may be quiet. It may still be reading from its buffers,
+and the reset of an idle connection would make its TLS drop that data. So it is closed in order before that.
+"""
 
 
 class _DroppedDataError(BrokenPipeError):
@@ -235,7 +239,7 @@ class _StreamSide(Side):
         if other.at_eof and other.transport.is_closing():
             self.transport.close()
         elif self.delays_eof and not other.at_eof:
-            other._when_quiet(self._pass_on_eof_now)
+            other._when_quiet(QUIET_S, self._pass_on_eof_now)
         else:
             self._pass_on_eof_now()
 
@@ -245,16 +249,31 @@ class _StreamSide(Side):
             passed_bytes = self.forwarded_bytes + self.other.forwarded_bytes
             self._bytes_before_end = self.other._bytes_before_end = passed_bytes
         super()._pass_on_eof()
+        if self.other.has_tls and not self.other.transport.is_closing():
+            self.other._when_quiet(_ANSWER_S, self.other._stop_waiting_for_answer)
 
-    def _when_quiet(self, action: Callable[[], object], before: object = None) -> None:
-        """Call `action` once this side's peer has been quiet for QUIET_S, unless its connection is lost."""
+    def _stop_waiting_for_answer(self) -> None:
+        """Close this side in order. The other peer gets a reset, because its answer may be incomplete."""
+        if self.transport.is_closing():
+            return
+        plain: Any = plain_transport(self.transport)
+        if unsent(plain):
+            self._when_quiet(_ANSWER_S, self._stop_waiting_for_answer)
+            return
+        self._splice.error = self._splice.error or TimeoutError("the TLS peer has not closed after the EOF")
+        plain.close()
+
+    def _when_quiet(self, seconds: float, action: Callable[[], object], before: object = None) -> None:
+        """Call `action` once this side's peer has been quiet for that long, unless its connection is lost."""
         activity = self.forwarded_bytes, self.progress()
         if activity == before and (self.transport.is_closing() or self.transport.is_reading()):
             action()
             return
         if self._quiet_timer is not None:
             self._quiet_timer.cancel()
-        self._quiet_timer = asyncio.get_running_loop().call_later(QUIET_S, self._when_quiet, action, activity)
+        self._quiet_timer = asyncio.get_running_loop().call_later(
+            seconds, self._when_quiet, seconds, action, activity
+        )
 
     def connection_lost(self, exc: BaseException | None) -> None:
         other = self.other
@@ -275,7 +294,7 @@ class _StreamSide(Side):
             # TLS has closed both directions at one EOF. If the other peer still answers, that is an error.
             self._splice.sides.remove(self)
             other.transport.resume_reading()
-            other._when_quiet(other.transport.close)
+            other._when_quiet(QUIET_S, other.transport.close)
         else:
             super().connection_lost(error)
         if self._replaced is not None:

@@ -95,3 +95,25 @@ def test_data_for_a_tls_server_that_has_closed_before_the_call_resets_its_sender
         assert isinstance(result.error, BrokenPipeError)
     else:
         assert (error_of_client, result.error) == (None, None)
+
+
+def test_a_client_gets_a_reset_if_a_tls_server_neither_answers_nor_closes(contexts):
+    results = []
+
+    async def handle_tcp(reader, writer):
+        upstream = await asyncio.open_connection("db", 443, ssl=contexts[1])
+        results.append(await relay((reader, writer), upstream))
+
+    async def answer(reader, writer):
+        writer.transport.pause_reading()
+        await asyncio.sleep(500)
+
+    async def ask():
+        reader, writer = await asyncio.open_connection("proxy.juneau", 7000)
+        writer.write_eof()
+        with pytest.raises(ConnectionResetError):
+            await asyncio.wait_for(reader.read(), 45)
+        writer.close()
+
+    run(handle_tcp, answer, ask, contexts[0])
+    assert [type(each.error) for each in results] == [TimeoutError]

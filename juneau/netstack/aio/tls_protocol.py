@@ -222,7 +222,7 @@ class TlsProtocol(TlsInternals):
             except SSLZeroReturnError:  # close_notify, after our own
                 piece = b""
             except SSLError:
-                if not self._has_sent_fin:
+                if not (self._has_sent_fin and self._omits_close_notify):
                     raise
                 piece = b""  # a strict peer answers a FIN without close_notify with an alert
                 self._extra[LACKS_CLOSE_NOTIFY] = True
@@ -377,6 +377,8 @@ class TlsProtocol(TlsInternals):
             self._sslobj.unwrap()
         self._incoming.write(unread)
         self._process_outgoing()
+        if self._transport.can_write_eof():
+            self._send_fin()  # after a FIN, a later reset does not take unread data from the peer
 
     def _has_unread(self) -> bool:
         return bool(self._incoming.pending or self._sslobj.pending())
