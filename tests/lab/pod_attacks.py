@@ -46,7 +46,7 @@ def datagrams(address):
     return link
 
 
-def hold(address, count, first=b""):
+def hold(address, count, first=b"", least=256):
     held = []
     attempts = iter(range(count))
     for _ in rounds(1):
@@ -54,11 +54,12 @@ def hold(address, count, first=b""):
             with suppress(ConnectionError):  # above a limit
                 held.append(socket.create_connection(address, 60))
                 held[-1].sendall(first)
-    assert len(held) >= 256
+    assert len(held) >= least, len(held)
 
 
 def unread():
-    hold((TARGET, 9100), 4_000, b"\n")
+    """Further connections are refused once the VPC's share of 64 MiB is full, with at most 2 MiB for each."""
+    hold((TARGET, 9100), 4_000, b"\n", least=32)
 
 
 def silent_tls():
