@@ -22,7 +22,7 @@ from weakref import WeakSet
 
 from juneau.model.ids import Protocol
 from juneau.netstack.aio import asyncio_internals
-from juneau.netstack.aio.server import ProtocolFactory
+from juneau.netstack.aio.server import ProtocolFactory, Server
 from juneau.netstack.aio.socket_options import OptionValues
 from juneau.netstack.aio.streams import use_own_reader
 from juneau.netstack.aio.transport_socket import StackSocket
@@ -90,6 +90,9 @@ class Binder(typing.Protocol):
         """Begin to listen at once. The awaitable returns "" on success, or an error message if binding has
         failed in every Subnet.
         """
+
+    def servers(self, listener: Listener) -> list[Server]:
+        """Return the stack's servers that accept for this TCP listener, one for each of its addresses."""
 
     def drain(self, listener: Listener) -> object:
         """Stop accepting connections for this listener. Open connections stay."""
@@ -374,6 +377,7 @@ class OpenedServer(ScopedServer):
             self._host = str(host)
         self._closed: asyncio.Future[None] = servers.loop.create_future()
         self._is_serving = False
+        self._closed_servers: list[Server] = []
 
     @property
     def sockets(self) -> tuple[StackSocket, ...]:
@@ -421,7 +425,21 @@ class OpenedServer(ScopedServer):
         self._is_serving = False
         if not self._closed.done():
             self._closed.set_result(None)
+            self._closed_servers = self._stack_servers()
             self._servers.remove(self.listener)
+
+    def close_clients(self) -> None:
+        for server in self._stack_servers():
+            server.close_clients()
+
+    def abort_clients(self) -> None:
+        for server in self._stack_servers():
+            server.abort_clients()
+
+    def _stack_servers(self) -> list[Server]:
+        if self._servers.listeners.get((Protocol.TCP, self.listener.port)) is self.listener:
+            return self._servers.binder.servers(self.listener)
+        return self._closed_servers  # the port may belong to another server
 
     async def wait_closed(self) -> None:
         """Wait until the server is closed, but not for its connections, as in Python 3.11. A client that

@@ -9,7 +9,7 @@ from typing import Protocol as Interface
 
 from juneau.model.cluster import Vpc
 from juneau.model.ids import Protocol
-from juneau.netstack.aio.server import ProtocolFactory
+from juneau.netstack.aio.server import ProtocolFactory, Server
 from juneau.services.draining import DrainEvent
 from juneau.services.framework import SHARED_APP, Listener
 from juneau.services.hosting import web_servers
@@ -18,6 +18,7 @@ from juneau.services.runtime.background_tasks import BackgroundTasks
 from juneau.services.runtime.binding_table import BindingTable, log
 from juneau.services.runtime.desired_bindings import ListenerId
 from juneau.services.runtime.hosted_service import ALL_VPCS, HostedService
+from juneau.services.runtime.registry import ServerBinding
 
 
 class Host(Interface):
@@ -90,8 +91,16 @@ class ScopeBinder:
         has_failed_everywhere = bool(errors) and all(errors)
         return errors[0] if has_failed_everywhere else ""
 
+    def _all_names(self, listener: Listener) -> list[ListenerId]:
+        return self._names(listener) + self._names(listener, is_link_local=True)
+
+    def servers(self, listener: Listener) -> list[Server]:
+        running = self._host.bindings.running
+        bindings = [running.get(name.subnet, {}).get(name) for name in self._all_names(listener)]
+        return [binding.server for binding in bindings if isinstance(binding, ServerBinding)]
+
     def drain(self, listener: Listener) -> None:
-        self._host.bindings.drain(self._names(listener) + self._names(listener, is_link_local=True))
+        self._host.bindings.drain(self._all_names(listener))
 
     def reset_drained(self) -> None:
         subnets = self._hosted.subnets_of(self._vpc)
