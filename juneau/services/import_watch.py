@@ -2,7 +2,8 @@
 
 Such an import never ends, and its server listens outside the VPC. But a correct import may be slow, and may
 start a metrics server in a daemon thread. So a thread watches the import, and stops it only if the process
-is idle, and has opened more ports than it has daemon threads to serve them.
+is idle, and has opened more ports than it has daemon threads to serve them. After an idle minute, any port
+counts, because a script may also serve in a daemon thread and then sleep for ever.
 
 The ports are read from the kernel, because uvloop and grpcio listen in C code.
 """
@@ -33,6 +34,7 @@ _TICK_S: Final = 1.0
 _IDLE_CPU_SHARE: Final = 0.05
 _STOP_AFTER_TICKS: Final = 5
 _WARN_AFTER_TICKS: Final = 15
+_STOP_DAEMONS_AFTER_TICKS: Final = 60
 _MOST_INTERRUPTS: Final = 5
 _DESCRIPTORS: Final = range(1024)
 _FIXED_PORTS: Final = range(1, 32_768)
@@ -96,10 +98,10 @@ class _Watch:
             is_idle = time.process_time() - cpu_s < _IDLE_CPU_SHARE * _TICK_S
             idle_ticks = idle_ticks + 1 if is_idle else 0
             if idle_ticks >= _STOP_AFTER_TICKS:
-                self._check(warns=idle_ticks == _WARN_AFTER_TICKS)
+                self._check(idle_ticks)
         self._stop(can_interrupt)
 
-    def _check(self, *, warns: bool) -> None:
+    def _check(self, idle_ticks: int) -> None:
         frames = sys._current_frames()
         place = "the module"
         for frame, line in walk_stack(frames[self._importer]):
@@ -111,10 +113,11 @@ class _Watch:
 
         ports = _listening_ports() - self._earlier_ports
         daemons = frames.keys() - self._earlier_threads - _threads_that_delay_exit()
-        if len(ports) > sum(_is_serving(frames[each]) for each in daemons):
+        served = sum(_is_serving(frames[each]) for each in daemons)
+        if len(ports) > (served if idle_ticks < _STOP_DAEMONS_AFTER_TICKS else 0):
             listed = ", ".join(map(str, sorted(ports)))
             self.problem = f"{place} runs a server on port {listed}, so the import would never end ({ADVICE})"
-        elif warns:
+        elif idle_ticks == _WARN_AFTER_TICKS:
             log.warning("the import still waits in %s (if that never ends, %s)", place, ADVICE)
 
     def _stop(self, can_interrupt: bool) -> None:

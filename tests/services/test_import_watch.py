@@ -41,6 +41,7 @@ SERVERS = {
     "socketserver": "web().serve_forever()",
     "beside metrics": METRICS + "web().serve_forever()",
     "thread": "thread = threading.Thread(target=web().serve_forever); thread.start(); thread.join()",
+    "daemon": "threading.Thread(target=web().serve_forever, daemon=True).start(); time.sleep(1e6)",
     # Each process has a loopback address of its own, because the port must be a fixed one.
     "udp": "import os; ip = socket.inet_ntoa((0x7F80_0000 + os.getpid()).to_bytes(4)); "
     "socketserver.UDPServer((ip, 5300), None).serve_forever()",
