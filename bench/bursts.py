@@ -19,7 +19,16 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from bench import build, cpus
-from bench.load.burst_clients import HANDSHAKES, MESSAGES, POOL, PROXIED_HOST, REQUESTS, TCP, TINY_FRAMES
+from bench.load.burst_clients import (
+    HANDSHAKES,
+    MESSAGES,
+    POOL,
+    PROXIED_HOST,
+    QUERIES_AT_ONCE,
+    REQUESTS,
+    TCP,
+    TINY_FRAMES,
+)
 from bench.model import JUNEAU, ROOT, BenchError, Peer, Settings, Unavailable, python_module, run
 from bench.netns import within
 from bench.peers import dns, subnets
@@ -49,6 +58,7 @@ KINDS: Final = {
     "credential-proxy": "WebSocket frames of one byte through the credential proxy",
     "protocol-tls": "lines in full TLS records to a Protocol",
     "after-bulk": "8 MiB of bulk data to a Protocol, and then lines",
+    "queries": "250 answers of a database at once, with 2 ms of work for each",
     "udp": "datagrams to a UDP handler",
     "udp-async": "datagrams to an `async` UDP handler",
 }
@@ -58,11 +68,12 @@ GOAL_P99_OF_PORTIONS_MS: Final = 60
 GOAL_LONGEST_MS: Final = 100
 _OF_PORTIONS: Final = "blocks", "wait-for", "anyio", "protocol", "protocol-50", "websocket"
 """The rows whose server processes a whole portion of tiny messages without a pause."""
-_WITHOUT_GOAL: Final = "none", "protocol-tls", "after-bulk", "udp", "udp-async"
+_WITHOUT_GOAL: Final = "none", "protocol-tls", "after-bulk", "queries", "udp", "udp-async"
 _WITHOUT_COUNT: Final = "wrk", "udp", "udp-async"
 _EXPECTED_MESSAGES: Final = {
     "none": 0,
     "requests": REQUESTS,
+    "queries": QUERIES_AT_ONCE,
     "handshakes": HANDSHAKES,
     "credential-proxy": TINY_FRAMES,
 }

@@ -35,6 +35,8 @@ UPSTREAM_LINES: Final = 9031
 UPSTREAM_ECHO: Final = 9032
 POOL: Final = 9033
 SLOW_REQUESTS: Final = 9034
+QUERIES: Final = 9035
+UPSTREAM_DATABASE: Final = 9036
 PROXIED_HOST: Final = "api.example.com"
 
 ASK: Final = b"ask\n"
@@ -44,6 +46,7 @@ MESSAGE: Final = b"put 21.5 ok xyz\n"
 LINES: Final = MESSAGE * MESSAGES
 HANDSHAKES: Final = 200
 REQUESTS: Final = 500
+QUERIES_AT_ONCE: Final = 250
 TINY_FRAME: Final = b"\x82\x01."
 TINY_FRAMES: Final = 100_000
 _BULK: Final = (bytes(65_535) + b"\n") * 128
@@ -100,6 +103,11 @@ def _requests(address: str, opened: ExitStack) -> None:
             connection.sendall(MESSAGE)
         for connection in connections:
             _read_reply(connection)
+
+
+def _queries(address: str, opened: ExitStack) -> None:
+    for connection in [opened.enter_context(_connect(address, QUERIES)) for _ in range(QUERIES_AT_ONCE)]:
+        _read_reply(connection)
 
 
 def _downloads(address: str, opened: ExitStack, *, count: int) -> int:
@@ -175,6 +183,7 @@ BURSTS: Final[dict[str, Callable[[str, ExitStack], object]]] = {
     "credential-proxy": _frames_through_proxy,
     "protocol-tls": partial(_lines_with_tls, port=PROTOCOL_TLS),
     "after-bulk": _lines_after_bulk,
+    "queries": _queries,
     "udp": lambda address, _: _datagrams(address, UDP),
     "udp-async": lambda address, _: _datagrams(address, ASYNC_UDP),
 }

@@ -107,6 +107,7 @@ class Bursts(VpcService, app=app):
             Listener(Protocol.TCP, ports.FROM_UPSTREAM, self.read_upstream),
             Listener(Protocol.TCP, ports.POOL, self.answer_from_pool),
             Listener(Protocol.TCP, ports.SLOW_REQUESTS, self.answer_slowly),
+            Listener(Protocol.TCP, ports.QUERIES, self.answer_from_database),
             Listener(Protocol.TCP, ports.WEB),
             Listener(Protocol.UDP, ports.UDP, self.handle_udp),
             Listener(Protocol.UDP, ports.ASYNC_UDP, self.handle_udp_in_task),
@@ -142,6 +143,13 @@ class Bursts(VpcService, app=app):
         """One query answers all requests that wait. Beside a busy VPC, it takes longer than their gap."""
         while requests := await reader.read(_BLOCK):
             writer.write(await self.pool.query(self.upstream_address) * requests.count(b"\n"))
+
+    async def answer_from_database(self, _: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        rows, upstream = await asyncio.open_connection(self.upstream_address(), ports.UPSTREAM_DATABASE)
+        with closing(upstream):
+            await rows.readline()
+            self.process(_REQUEST_S)
+            writer.write(b"%15d\n" % self._processed)
 
     async def read_blocks(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         lines = self.new_lines()
