@@ -78,11 +78,13 @@ class _Watch:
         self._earlier_ports = _listening_ports()
         self._earlier_threads = set(sys._current_frames())
         self._has_ended = False
+        self._new_threads: set[int | None] = set()
         self._running = _thread.allocate_lock()
         self._running.acquire()
 
     def end(self) -> None:
         self._has_ended = True
+        self._new_threads = _threads_that_delay_exit() - self._earlier_threads
         self._running.release()
 
     def interrupt(self, *_: object) -> None:
@@ -94,12 +96,15 @@ class _Watch:
         while not self.problem:
             cpu_s = time.process_time()
             if self._running.acquire(timeout=_TICK_S):
-                return
+                break
             is_idle = time.process_time() - cpu_s < _IDLE_CPU_SHARE * _TICK_S
             idle_ticks = idle_ticks + 1 if is_idle else 0
             if idle_ticks >= _STOP_AFTER_TICKS:
                 self._check(idle_ticks)
-        self._stop(can_interrupt)
+        if self.problem:
+            self._stop(can_interrupt)
+        if self._new_threads:
+            self._end_threads_at_exit()
 
     def _check(self, idle_ticks: int) -> None:
         frames = sys._current_frames()
@@ -127,14 +132,22 @@ class _Watch:
             if can_interrupt:
                 signal.pthread_kill(self._importer, signal.SIGIO)
         else:  # the server catches every exception, as Twisted does
-            os.write(2, f"error: {self.problem}\n".encode())
-            os._exit(2)
+            _exit(self.problem)
 
-        # At its exit, Python would wait for ever for a server in a thread.
+    def _end_threads_at_exit(self) -> None:
+        """At its exit, Python would wait for ever for a server in a thread that is no daemon."""
         threading.main_thread().join()
         time.sleep(_TICK_S)
-        if _threads_that_delay_exit() - self._earlier_threads:
-            os._exit(2)
+        frames = [frame for thread, frame in sys._current_frames().items() if thread in self._new_threads]
+        if frames and (self.problem or any(map(_is_serving, frames))):
+            _exit(f"the import has started a server in a thread that never ends ({ADVICE})")
+
+
+def _exit(problem: str) -> None:
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    os.write(2, f"error: {problem}\n".encode())
+    os._exit(2)
 
 
 def _threads_that_delay_exit() -> set[int | None]:

@@ -57,6 +57,7 @@ HARMLESS = {
     "metrics and a loop": METRICS + f"asyncio.run(asyncio.sleep({SLOW_S}))",
     "uvloop in a daemon": "import uvloop; "
     f"threading.Thread(target=uvloop.run, args=[listen()], daemon=True).start(); time.sleep({SLOW_S})",
+    "a slow thread": f"threading.Thread(target=time.sleep, args=[{SLOW_S}]).start()",
     "a closed listener": f"web().server_close(); time.sleep({SLOW_S})",
     "a UDP client": "s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('127.0.0.1', 0)); "
     f"time.sleep({SLOW_S})",
@@ -89,6 +90,12 @@ def test_a_server_that_catches_every_exception_ends_the_process(tmp_path):
     done = load(tmp_path, "server = web()\nwhile True:\n try: server.serve_forever()\n except: pass")
     assert ADVICE in done.stderr
     assert done.returncode == 2
+
+
+def test_a_server_in_a_thread_that_is_no_daemon_does_not_block_the_exit(tmp_path):
+    done = load(tmp_path, "threading.Thread(target=web().serve_forever).start()")
+    assert "has started a server in a thread that never ends" in done.stderr
+    assert (done.stdout, done.returncode) == ("loaded\n", 2)
 
 
 def test_an_import_that_ends_after_the_interrupt_fails_too(tmp_path):
