@@ -105,6 +105,8 @@ def resolve(host: Host) -> int:
 
 
 _ACCEPT_BURST: Final = 8
+_LAST_DATA_S: Final = 5.0
+"""How long a cancelled `serve_forever` waits for clients that have yet to take their data."""
 
 
 class ConnectionLimiter(Protocol):
@@ -366,7 +368,10 @@ class Server(asyncio.AbstractServer):
             transport.abort()
 
     async def serve_forever(self) -> None:
-        """Serve until this call is cancelled or the server is closed, and then close every connection."""
+        """Serve until this call is cancelled or the server is closed, and then close every connection.
+
+        5 s after a cancellation, connections that still have unsent data are reset.
+        """
         if self._serve_forever_future is not None:
             raise RuntimeError(f"server {self!r} is already being awaited on serve_forever()")
         if self._endpoints is None:
@@ -377,10 +382,13 @@ class Server(asyncio.AbstractServer):
         try:
             await self._serve_forever_future
         except asyncio.CancelledError:
+            is_closed = self._endpoints is None
             try:
                 self.close()
                 if self._waits_for_clients:
                     self.close_clients()
+                    if self._transports and not is_closed:
+                        self.driver.loop.call_later(_LAST_DATA_S, self.reset_clients)
                     await self.wait_closed()
             finally:
                 raise

@@ -64,6 +64,29 @@ async def test_serve_forever_does_not_wait_for_a_silent_client(backend, tls, cli
     assert peer.data == (b"" if client == "before its handshake" else b"last")
 
 
+@pytest.mark.slow
+async def test_a_cancelled_serve_forever_resets_a_client_that_takes_no_data(pair):
+    """CPython would wait for ever."""
+    has_written = asyncio.Event()
+
+    def send_much(reader, writer):
+        writer.write(bytes(20_000_000))
+        has_written.set()
+
+    server = await pair.server.start_server(send_much, SERVER, 80)
+    forever = asyncio.create_task(server.serve_forever())
+    reader, writer = await pair.client.open_connection(SERVER, 80)
+    await has_written.wait()
+
+    forever.cancel()
+    await asyncio.wait([forever], timeout=30)
+    assert forever.cancelled()
+    await asyncio.wait_for(server.wait_closed(), 10)
+    with pytest.raises(ConnectionResetError):
+        await reader.read()
+    writer.close()
+
+
 @pytest.mark.parametrize("is_tls", [False, True])
 async def test_a_plain_function_that_raises_loses_its_client(backend, tls, errors, is_tls):
     skip_unless_fixed(backend, asyncio.StreamReaderProtocol.connection_made, "except Exception")
