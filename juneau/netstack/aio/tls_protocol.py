@@ -167,6 +167,8 @@ class TlsProtocol(TlsInternals):
         self.max_size = PIECE  # and later decrypts this much at once
         self._set_read_buffer_limits(PIECE)
         tls_transport_of(self).__class__ = _SSLProtocolTransport
+        if getattr(self._app_protocol, "half_closes_tls", False):
+            self._half_closes = True
         if options.get("ssl_shutdown_timeout") is not None:
             self._has_own_shutdown_timeout = True
         self._decrypts_at_once = False
@@ -442,8 +444,8 @@ class TlsProtocol(TlsInternals):
             self._has_sent_fin = True
             try:
                 self._transport.write_eof()
-            except OSError as error:  # the peer has reset the connection
-                self._on_shutdown_complete(error)
+            except OSError:  # Linux says ENOTCONN
+                self._on_shutdown_complete(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
     def _check_shutdown_timeout(self) -> None:
         """Stop waiting for the peer's close_notify, and close the connection as one without TLS is closed.

@@ -59,7 +59,10 @@ def _refuse(protocol: Any) -> None:
         transport.close()  # the application's response is due, so we cannot send another
         return
 
-    protocol.logger.warning("A request's header is too large (see max_header_bytes in server_options).")
+    protocol.logger.warning(
+        "A request's header is too large (see max_header_bytes in server_options,"
+        " or h11_max_incomplete_event_size of your own uvicorn)."
+    )
     transport.write(_REFUSAL)
 
     # A full close would reset a client that still sends, before it has read the response.
