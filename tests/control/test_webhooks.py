@@ -283,7 +283,7 @@ def test_the_webhooks_cover_every_kind_that_has_rules():
         for document in documents
     )
     protected = {kind.plural for kind in PROTECTED}
-    mutated = {"services", *protected}
+    mutated = {"namespaces", "services", *protected}
     assert mutating == {("CREATE", "pods"), ("UPDATE", "pods")} | {
         (o, p) for o in ("CREATE", "UPDATE") for p in mutated
     }

@@ -23,6 +23,25 @@ webhooks:
     - transitgateways
     - vpcs
     operations: [CREATE, UPDATE]
+# Records what a namespace's label has last decided, which holds while the label names a missing Subnet.
+- name: namespaces.juneau.loutres.me
+  clientConfig: *mutate
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  timeoutSeconds: 5
+  rules:
+  - {apiGroups: [""], apiVersions: [v1], resources: [namespaces], operations: [CREATE, UPDATE]}
+  namespaceSelector:
+    matchExpressions:
+    - {key: juneau.loutres.me/subnet, operator: Exists}
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
+  matchConditions:
+  - name: label-or-record-changes
+    expression: >-
+      oldObject == null
+      || object.metadata.?labels[?'juneau.loutres.me/subnet'] != oldObject.metadata.?labels[?'juneau.loutres.me/subnet']
+      || object.metadata.?annotations[?'admitted.juneau.loutres.me/last-decision']
+      != oldObject.metadata.?annotations[?'admitted.juneau.loutres.me/last-decision']
 - name: annotated-pods.juneau.loutres.me
   clientConfig: *mutate
   admissionReviewVersions: [v1]
@@ -183,7 +202,7 @@ webhooks:
     expression: >-
       oldObject == null || object.metadata.?labels.orValue({}) != oldObject.metadata.?labels.orValue({})
       || object.metadata.?annotations.orValue({}) != oldObject.metadata.?annotations.orValue({})
-# Only for warnings, so it fails open: our key misspelt, and the loss of a label that a Vpc's selector excludes.
+# Only for warnings, so it fails open: our key misspelt, and a change of the labels that a Vpc's selector may read.
 - name: other-namespaces.juneau.loutres.me
   clientConfig: *validate
   admissionReviewVersions: [v1]
@@ -197,12 +216,11 @@ webhooks:
     - {key: juneau.loutres.me/subnet, operator: DoesNotExist}
     - {key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-system, juneau-system]}
   matchConditions:
-  - name: has-a-similar-key-or-loses-a-label
+  - name: has-a-similar-key-or-labels-change
     expression: >-
       [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})]
       .exists(each, each.exists(key, key.matches('(?i)juneau|loutres')))
-      || oldObject != null && oldObject.metadata.?labels.orValue({})
-      .exists(key, object.metadata.?labels[?key] != oldObject.metadata.?labels[?key])
+      || oldObject != null && object.metadata.?labels.orValue({}) != oldObject.metadata.?labels.orValue({})
 # Only for a warning: the grants that outlive a tenant. It names objects of other tenants, so only those who may list them get it.
 - name: deleted-namespaces.juneau.loutres.me
   clientConfig: *validate
