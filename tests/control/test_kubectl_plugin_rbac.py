@@ -114,11 +114,11 @@ async def tenant(installed: Installed) -> AsyncIterator[User]:
     [
         ("pod web", ("in Subnet red of Vpc red", "backend of Service", "no problem found in the objects")),
         ("pod old", ("in the cluster network, but its namespace names Subnet red",)),
-        ("pod stays", ("may not use Vpc blue any more", "spec.allowedNamespaces")),
+        ("pod stays", ("may not use Vpc blue, so the Pod has no network", "spec.allowedNamespaces")),
         ("pod refused", ("has no address in Subnet blue", "may not use Vpc blue", "spec.allowedNamespaces")),
         ("pod waits", ("Subnet orphan is not ready", "ask an administrator about Subnet orphan")),
         ("pod lost", ("no address for Subnet nowhere", "no NetworkInterface", "not checked Subnet nowhere")),
-        ("networkinterface stays.eth0", ("may not use Vpc blue any more",)),
+        ("networkinterface stays.eth0", ("may not use Vpc blue, so the Pod has no network",)),
         ("service web", ("vpc red", "pod web, 10.80.0.", "no problem found in the objects")),
         ("service typo", ("app=wep of Service viewers/typo matches no Pod",)),
         ("service foreign", ("may not use Vpc blue", "spec.allowedNamespaces")),

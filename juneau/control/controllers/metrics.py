@@ -13,10 +13,20 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from juneau import __version__
+from juneau.control.api.admission.disconnections import is_running
 from juneau.control.api.conversion.recorded_addresses import subnet_of, vpc_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.routers import active_pod
-from juneau.control.api.resources import AllocationPool, Key, RouteTable, Service
+from juneau.control.api.resources import (
+    AllocationPool,
+    Key,
+    NetworkInterface,
+    RouteTable,
+    Service,
+    Subnet,
+    Vpc,
+)
+from juneau.control.api.resources.network_interface import NAMESPACE_ALLOWED
 from juneau.control.controllers.manager import Manager, Result
 
 _BUCKETS: Final = (0.001, 0.01, 0.025, 0.1, 0.25, 1, 2.5, 10, 60)
@@ -85,6 +95,7 @@ class ControllerMetrics:
         yield GaugeMetricFamily("juneau_controller_view_age_seconds", help_text, manager.informer.age_s)
         yield from _address_gauges(manager.informer.objects)
         yield _routes_without_router_gauge(manager.informer.objects)
+        yield _disconnected_pods_gauge(manager.informer.objects)
 
 
 def _address_gauges(objects: Objects) -> Iterator[GaugeMetricFamily]:
@@ -109,6 +120,27 @@ def _address_gauges(objects: Objects) -> Iterator[GaugeMetricFamily]:
         used.add_metric(label_values, pool.status.allocated)
         free.add_metric(label_values, max(pool.status.capacity - pool.status.allocated, 0))
     yield from (used, free)
+
+
+def _disconnected_pods_gauge(objects: Objects) -> GaugeMetricFamily:
+    """Return a gauge that counts, for each Vpc, the running Pods whose namespace may no longer use it."""
+    counts = {vpc.name: 0 for vpc in objects.all(Vpc)}
+    for interface in objects.all(NetworkInterface):
+        allowed = interface.status.condition(NAMESPACE_ALLOWED)
+        if allowed is None or allowed.status != "False" or not is_running(objects, interface):
+            continue
+        subnet = objects.get(Subnet, interface.spec.subnet)
+        if subnet is not None and subnet.spec.vpc in counts:
+            counts[subnet.spec.vpc] += 1
+
+    gauge = GaugeMetricFamily(
+        "juneau_controller_disconnected_pods",
+        "Running Pods without a network, because their namespace may not use their Subnet.",
+        labels=["vpc"],
+    )
+    for vpc_name, count in counts.items():
+        gauge.add_metric([vpc_name], count)
+    return gauge
 
 
 def _routes_without_router_gauge(objects: Objects) -> GaugeMetricFamily:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from juneau.control.api import generated_names
 from juneau.control.api.addresses.holders import find_running_pod
 from juneau.control.api.admission import Refusal
+from juneau.control.api.admission.tenancy import interfaces_affected_by
 from juneau.control.api.conversion.recorded_addresses import has_address_in
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import (
@@ -228,13 +229,12 @@ class NetworkInterfaceController(Controller[NetworkInterface]):
             yield from self.objects.referring(NetworkInterface, subnet)
 
         match changed:
-            case Subnet() | Pod():
+            case Pod():
                 yield from self.objects.referring(NetworkInterface, changed)
-            case Namespace():  # its labels decide which Subnets it may use
-                yield from self.objects.inside(NetworkInterface, changed.name)
+            case Namespace() | Subnet():
+                yield from interfaces_affected_by(self.objects, changed)
             case Vpc() if changed.spec.allowed_namespaces is not None:
-                for vpc_subnet in self.objects.referring(Subnet, changed):
-                    yield from self.objects.referring(NetworkInterface, vpc_subnet)
+                yield from interfaces_affected_by(self.objects, changed)
             case AllocationClaim() if changed.spec.resource_ref.kind == NetworkInterface.__name__:
                 claimant = changed.spec.resource_ref  # an owner reference does not name the namespace
                 yield Key(claimant.kind, claimant.name, claimant.namespace)
@@ -353,7 +353,7 @@ def _namespace_condition(interface: NetworkInterface, refusal: Refusal | None) -
     has that condition already.
     """
     if refusal is not None:
-        cause = f"{refusal.cause} any more, so the Pod has no network"
+        cause = f"{refusal.cause}, so the Pod has no network"
         text = f"{cause}: delete the Pod, or {refusal.hint}"
         yield condition(NAMESPACE_ALLOWED, False, "NamespaceNotAllowed", text)
     elif interface.status.condition(NAMESPACE_ALLOWED):

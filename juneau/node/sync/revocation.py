@@ -22,10 +22,10 @@ def find_refusal(objects: Objects, namespace: str, subnet: str, tenancy: Tenancy
     return check_subnet_access(objects, found, subnet, tenancy)
 
 
-async def is_confirmed(
+async def is_revoked_now(
     store: Store, cached: Objects, endpoint: res.NetworkEndpoint, tenancy: Tenancy
 ) -> bool:
-    """Return whether a refusal that follows from the informer cache is real. Raises StoreError.
+    """Return whether the endpoint's Pod is revoked according to the store. Raises StoreError.
 
     Each kind has a watch of its own, which may lag. So the cache may combine a Namespace and a Vpc in
     versions that never existed together, and only the store can tell. The label `Revoked` needs no other

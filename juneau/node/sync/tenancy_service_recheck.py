@@ -7,10 +7,14 @@ from functools import cache, partial
 
 from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
-from juneau.control.api.admission.tenancy import check_subnet_access, check_vpc_access, services_affected_by
+from juneau.control.api.admission.tenancy import (
+    access_fields,
+    check_subnet_access,
+    check_vpc_access,
+    services_affected_by,
+)
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, Resource
-from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.tenant_trust import Tenancy
 
 
@@ -37,7 +41,7 @@ class TenancyChanges:
             self._versions.setdefault(changed.key, [old]).append(new)
 
     def may_change_access(self, old: Resource | None, new: Resource | None) -> bool:
-        return _tenancy_fields(old, self._tenancy) != _tenancy_fields(new, self._tenancy)
+        return access_fields(old, self._tenancy) != access_fields(new, self._tenancy)
 
     async def recheck(self, key: Key) -> None:
         """Queue the Services, with their EndpointSlices, whose permission to use their Vpc may have changed
@@ -82,17 +86,3 @@ class TenancyChanges:
 
 def _has_selector(subnet: res.Subnet) -> bool:
     return subnet.spec.allowed_namespaces is not None
-
-
-def _tenancy_fields(resource: Resource | None, tenancy: Tenancy) -> object:
-    """Return the part of an object that the tenancy rules read, or None if they read nothing of it."""
-    match resource:
-        case res.Namespace():
-            return resource.metadata.labels
-        case res.Vpc() | res.Subnet():
-            if resource.spec.allowed_namespaces:
-                return resource.spec.allowed_namespaces
-            return True if tenancy.strict else None
-        case res.Service() if resource.vpc != DEFAULT_VPC:
-            return resource.vpc
-    return None

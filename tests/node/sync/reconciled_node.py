@@ -69,13 +69,15 @@ class ControlPlane:
 
 
 @asynccontextmanager
-async def world(kind: type[res.Resource] | None = None) -> AsyncIterator[tuple[ControlPlane, Node, Delayed]]:
-    made = ControlPlane()
+async def world(
+    kind: type[res.Resource] | None = None, installation: Installation | None = None
+) -> AsyncIterator[tuple[ControlPlane, Node, Delayed]]:
+    made = ControlPlane(installation)
     await bootstrap(made.store, made.installation)
     made.start_controllers()
     node = Node(cast(Any, made.plane), [])
     store = Delayed(made.store, kind or res.Node)
-    reconciler = NodeReconciler(cast(Any, store), node, "here")
+    reconciler = NodeReconciler(cast(Any, store), node, "here", tenancy=made.installation.tenancy)
     following = asyncio.create_task(reconciler.run())
     try:
         await until(lambda: reconciler.progress()["idle"])

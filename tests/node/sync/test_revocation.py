@@ -7,10 +7,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from juneau.control.api import resources as res
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.store.interface import Unavailable
+from juneau.model.tenant_trust import Tenancy
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
-from tests.manifests.manifest_text import namespace, pod, subnet, vpc
+from tests.manifests.manifest_text import namespace, pod, subnet, vpc, with_ip
 from tests.node.recording_plane import RecordingPlane
 from tests.node.sync.lagging_node import LaggingStore
 from tests.node.sync.reconciled_node import connect, world
@@ -47,9 +49,28 @@ class Reads(LaggingStore):
 @pytest.fixture
 async def cluster(monkeypatch):
     """A running Pod of the team `old`, and no controller."""
+    async with running_pod(
+        monkeypatch, Installation(), team("old"), blue("old"), subnet("a", "blue")
+    ) as made:
+        yield made
+
+
+@pytest.fixture
+async def strict(monkeypatch):
+    """A running Pod and a Service, whose namespace has its Vpc by its label, and no controller."""
+    networks = vpc("blue"), subnet("a", "blue"), vpc("red"), subnet("r", "red")
+    tenant = namespace("default", "a"), with_ip("web", owner="blue")
+    async with running_pod(
+        monkeypatch, Installation(tenancy=Tenancy(strict=True)), *networks, *tenant
+    ) as made:
+        yield made
+
+
+@asynccontextmanager
+async def running_pod(monkeypatch, installation, *manifests):
     monkeypatch.setattr(socket, "if_nametoindex", {"p": 7}.get)
-    async with world() as (made, node, _):
-        await made.apply(team("old"), blue("old"), subnet("a", "blue"), pod("p"))
+    async with world(installation=installation) as (made, node, _):
+        await made.apply(*manifests, pod("p"))
         await until(lambda: "a" in node.view.subnets)
         await connect(made, "p")
         await until(lambda: made.store.objects.all(res.NetworkEndpoint)[0].status.is_true("Ready"))
@@ -65,7 +86,7 @@ async def daemon(cluster, nics=(), *, is_down=False):
     store.is_down = is_down
     node = Node(RecordingPlane(), [])
     node.plane.nics = nics
-    reconciler = NodeReconciler(store, node, "here")
+    reconciler = NodeReconciler(store, node, "here", tenancy=cluster.installation.tenancy)
     running = asyncio.create_task(reconciler.run())
     try:
         await reconciler.wait_synced()
@@ -117,3 +138,36 @@ async def test_a_starting_daemon_disconnects_a_pod_only_once_the_store_confirms_
         assert node.plane.has_nic(7)
         store.is_down = False
         await until(lambda: not node.plane.nics)
+
+
+async def test_a_missing_subnet_disconnects_nothing_also_after_a_restart(strict):
+    await strict.apply(namespace("default", "late"))
+    async with daemon(strict) as (node, _):
+        assert (node.plane.has_nic(7), node.cut_off) == (True, {})
+        assert ("default", "web") in node.view.services
+
+        await strict.apply(subnet("late", "red", "10.80.1.0/24"))  # this moves the namespace
+        await until(lambda: not node.plane.nics and ("default", "web") not in node.view.services)
+
+
+@pytest.mark.parametrize("decision", ["Revoked", "revoked", "r"])
+async def test_a_daemon_that_has_missed_a_decision_applies_it_despite_a_later_slip(strict, decision):
+    connected = strict.plane.nics
+    await strict.apply(namespace("default", decision))
+    await strict.apply(namespace("default", "typo"))
+    async with daemon(strict, connected) as (node, _):
+        await until(lambda: not node.plane.nics)
+        assert ("default", "web") not in node.view.services
+
+
+async def test_a_lagging_watch_reconnects_no_pod_that_was_never_allowed_again(strict):
+    await strict.apply(namespace("default", "late"), subnet("late", "red", "10.80.1.0/24"))
+    async with daemon(strict) as (node, store):
+        # The node sees the Subnet go, but still has the label with which the namespace kept Vpc blue.
+        store.gates[res.Namespace].clear()
+        await strict.apply(namespace("default", "Revoked"))
+        await strict.store.delete(res.Subnet, "late")
+        late = await strict.store.get(res.Subnet, "late")
+        await strict.store.update(late.with_metadata(finalizers=()))
+        await until(lambda: store.count >= 2)  # the first decision is complete
+        assert not node.plane.nics

@@ -11,7 +11,7 @@ from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.deletion_protection import live_root_owner
 from juneau.control.api.graph.object_index import Objects
-from juneau.control.api.mutation import address_check
+from juneau.control.api.mutation import address_check, namespace_decision
 from juneau.control.api.resources import (
     ANNOTATION,
     AllocationLease,
@@ -51,9 +51,8 @@ def validate_pod(
 
     # The remaining rules apply only to a new Pod.
     subnet_name = DEFAULT_SUBNET if new.spec.host_network else new.subnet
-    refusal = tenancy.check_subnet_access(
-        objects, tenancy.namespace_of(objects, new), subnet_name, installation.tenancy
-    )
+    namespace = namespace_decision.without_recorded_vpc(tenancy.namespace_of(objects, new))
+    refusal = tenancy.check_subnet_access(objects, namespace, subnet_name, installation.tenancy)
     if refusal:
         # A Pod cannot wait for missing objects, because its spec cannot be mutated later.
         yield refusal._replace(waits=False)

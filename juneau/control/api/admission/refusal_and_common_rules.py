@@ -11,6 +11,7 @@ from juneau.control.api.graph.deletion_protection import helm_release, is_from_g
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.graph.references import referenced_keys
 from juneau.control.api.manifest.manifest_errors import did_you_mean
+from juneau.control.api.mutation import namespace_decision
 from juneau.control.api.resources import (
     ANNOTATION,
     ANNOTATIONS,
@@ -23,7 +24,6 @@ from juneau.control.api.resources import (
     Resource,
     Subnet,
 )
-from juneau.control.api.resources.core import REVOKED
 from juneau.control.api.resources.meta import IMMUTABLE
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 
@@ -114,7 +114,7 @@ def check_references(
         yield from _check_vpc_not_deleted(objects, new, subnet)
         yield from _check_subnet_not_uninstalled(objects, subnet)
     for field, key in required:
-        if new.namespaced and key.name == REVOKED and _is_revoked(objects, new.namespace):
+        if new.namespaced and _is_label_of_revoked(objects, key, new.namespace):
             continue  # the name is no missing object but a revocation, which the rules of tenancy report
         if key in old_targets:
             continue  # a reference that has broken since must not block other changes of the object
@@ -157,10 +157,12 @@ def _check_subnet_not_uninstalled(objects: Objects, subnet: Subnet) -> Iterator[
         yield subnet.key, Refusal(f"{subnet} and all its Pods are being deleted", hint, because=(subnet.key,))
 
 
-def _is_revoked(objects: Objects, name: str) -> bool:
-    """Return whether an operator has denied the namespace every Vpc, by the value REVOKED in its label."""
-    namespace = objects.get(Namespace, name)
-    return namespace is not None and namespace.subnet == REVOKED
+def _is_label_of_revoked(objects: Objects, key: Key, namespace_name: str) -> bool:
+    """Return whether the namespace is revoked, and `key` has the value of its label `subnet` as its name."""
+    namespace = objects.get(Namespace, namespace_name)
+    if namespace is None or key.name != namespace.subnet:
+        return False
+    return namespace_decision.is_revoked(objects, namespace)
 
 
 def _is_usable_while_deleted(used: Resource | None, new: Resource) -> bool:

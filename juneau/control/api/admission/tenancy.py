@@ -4,7 +4,8 @@ A tenant can write any Subnet or Vpc into the annotations of its Pods and Servic
 cannot restrict that. So access depends only on what operators write: the labels of a namespace, and
 `spec.allowedNamespaces` of a Vpc or Subnet. A Subnet admits a namespace only if its Vpc does too. With strict
 tenancy, a Vpc without a selector admits only namespaces whose label names one of its Subnets, and such
-namespaces may not use the cluster network.
+namespaces may not use the cluster network. While a label names a missing Subnet, its last decision holds
+(`mutation.namespace_decision`).
 
 Access can be lost after an object was admitted. So controllers and nodes call the same functions as
 admission. A change must keep them pure, and must not let a message reveal the name of another tenant's Vpc or
@@ -21,11 +22,13 @@ from juneau.control.api.admission import caller_addresses
 from juneau.control.api.admission.refusal_and_common_rules import Refusal, check_match_expressions
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.mutation import namespace_decision
 from juneau.control.api.resources import (
     ANNOTATION,
     Endpoint,
     Key,
     Namespace,
+    NetworkInterface,
     Resource,
     Service,
     Subnet,
@@ -50,7 +53,7 @@ def check_vpc_access(
     If the tenant has not written the Vpc's name, and so must not learn it, pass a text to use in its place as
     `shown_as`. The namespace's own Vpc is always named.
     """
-    if namespace.subnet == REVOKED:
+    if namespace_decision.is_revoked(objects, namespace):
         return _revoked_refusal(namespace)
 
     if vpc_name == DEFAULT_VPC:
@@ -64,8 +67,7 @@ def check_vpc_access(
     vpc = objects.get(Vpc, vpc_name)
     if vpc is None:
         return None
-    own_subnet = objects.get(Subnet, namespace.subnet) if namespace.is_confined else None
-    is_own_vpc = own_subnet is not None and own_subnet.spec.vpc == vpc_name
+    is_own_vpc = namespace_decision.own_vpc(objects, namespace) is vpc
     vpc_label = shown_as if shown_as and not is_own_vpc else str(vpc)
     has_selector = vpc.spec.allowed_namespaces is not None
     if has_selector or is_own_vpc or not tenancy.strict:
@@ -76,9 +78,14 @@ def check_vpc_access(
     because = [namespace.key, vpc.key]
     if namespace.is_confined:
         because.append(Key("Subnet", namespace.subnet))
-    hint = f"select it in {_FIELD} of {vpc_label}, or give it the label {ANNOTATION}subnet"
     # If the Subnet in the label is missing, it may yet be created in this Vpc, so the object only waits.
-    subnet_may_follow = namespace.is_confined and own_subnet is None
+    subnet_may_follow = namespace_decision.names_missing_subnet(objects, namespace)
+    if subnet_may_follow:
+        hint = _name_a_subnet_hint(namespace)
+    else:
+        # We do not advise a label, because it would take the namespace's Services out of their network. And a
+        # first selector ends the access by label, so it must select the present users too.
+        hint = f"set {_FIELD} of {vpc_label} to select it, and all namespaces that use the Vpc already"
     return Refusal(f"{namespace} may not use {vpc_label}", hint, tuple(because), waits=subnet_may_follow)
 
 
@@ -91,7 +98,7 @@ def check_subnet_access(
     If the tenant has not written the Subnet's name, and so must not learn it, pass a text to use in its place
     as `shown_as`.
     """
-    if namespace.subnet == REVOKED:
+    if namespace_decision.is_revoked(objects, namespace):
         return _revoked_refusal(namespace)
     if subnet_name == DEFAULT_SUBNET:  # the cluster network has no selector of its own
         return check_vpc_access(objects, namespace, DEFAULT_VPC, tenancy)
@@ -134,8 +141,20 @@ def usable_networks(objects: Objects, namespace: Namespace, kind: str, tenancy: 
 
 
 def _revoked_refusal(namespace: Namespace) -> Refusal:
-    cause = f"{namespace} may not use any Vpc, because its label {_LABEL} is {REVOKED}"
-    return Refusal(cause, "an operator can set it to the name of a Subnet", because=(namespace.key,))
+    because = [namespace.key]
+    if namespace.subnet != REVOKED:  # a Subnet may get this name, which ends the revocation
+        because.append(Key("Subnet", namespace.subnet))
+
+    cause = f"{namespace} may not use any Vpc, because its label {_LABEL}"
+    if namespace_decision.says_revoked(namespace):
+        hint = "set the label to the name of a Subnet"
+        return Refusal(f"{cause} is {namespace.subnet}", hint, tuple(because))
+    cause += f" was {REVOKED}, and now names a missing Subnet"
+    return Refusal(cause, _name_a_subnet_hint(namespace), tuple(because), waits=True)
+
+
+def _name_a_subnet_hint(namespace: Namespace) -> str:
+    return f"create Subnet {namespace.subnet}, or correct the namespace's label"
 
 
 def check_label_not_lost(new: Namespace, old: Namespace | None) -> Refusal | None:
@@ -219,6 +238,34 @@ def is_restricted(vpc: Vpc, tenancy: Tenancy) -> bool:
     return not selector.is_empty
 
 
+def access_fields(resource: Resource | None, tenancy: Tenancy) -> object:
+    """Return the part of an object that the tenancy rules read, or None if they read nothing of it."""
+    match resource:
+        case Namespace():
+            return resource.metadata.labels, namespace_decision.read(resource), resource.is_deleted
+        case Vpc() if resource.spec.allowed_namespaces or tenancy.strict:
+            return resource.metadata.uid, resource.spec.allowed_namespaces
+        case Subnet():  # even without strict tenancy, its creation can end a revocation
+            return resource.spec.vpc, resource.spec.allowed_namespaces
+        case Service() if resource.vpc != DEFAULT_VPC:
+            return resource.vpc
+    return None
+
+
+def interfaces_affected_by(objects: Objects, changed: Namespace | Vpc | Subnet) -> Iterator[NetworkInterface]:
+    """Yield the interfaces of the Pods whose access may be different after a change of `changed`."""
+    match changed:
+        case Namespace():
+            yield from objects.inside(NetworkInterface, changed.name)
+        case Vpc():
+            for subnet in objects.referring(Subnet, changed):
+                yield from objects.referring(NetworkInterface, subnet)
+        case Subnet():
+            yield from objects.referring(NetworkInterface, changed)
+            for namespace in objects.granting(changed.key):  # their label names this Subnet
+                yield from objects.inside(NetworkInterface, namespace.name)
+
+
 def services_affected_by(objects: Objects, changed: Resource, tenancy: Tenancy) -> Iterator[Service]:
     """Yield the Services whose access, or whose backends' access, may be different after a change of
     `changed`.
@@ -233,6 +280,9 @@ def services_affected_by(objects: Objects, changed: Resource, tenancy: Tenancy) 
             gives_access_to_vpc = tenancy.strict and changed.name != DEFAULT_SUBNET
             if changed.spec.allowed_namespaces or gives_access_to_vpc:
                 yield from objects.referring(Service, Key("Vpc", changed.spec.vpc))
+            # For those namespaces, it also replaces their last decision, which may concern any Vpc.
+            for namespace in objects.granting(changed.key):
+                yield from objects.inside(Service, namespace.name)
 
 
 # Admission
@@ -252,7 +302,7 @@ def validate_namespace(
         if refusal:
             yield refusal
     old_subnet = old.subnet if old else ""
-    if new.subnet not in ("", REVOKED, old_subnet):
+    if new.subnet not in ("", old_subnet) and not namespace_decision.is_revoked(objects, new):
         refusal = check_subnet_access(objects, new, new.subnet, installation.tenancy)
         if refusal:
             yield refusal

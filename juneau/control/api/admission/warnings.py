@@ -12,6 +12,7 @@ from juneau.control.api.admission import (
     client_configuration_warnings,
     cluster_cidrs,
     copied_pod_warnings,
+    disconnections,
     egress_addresses,
     link_local_pools,
     nat_gateways,
@@ -28,7 +29,7 @@ from juneau.control.api.conversion.cluster_network_policies import cluster_polic
 from juneau.control.api.conversion.network_policies import unenforced_part_messages
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.allowlists import find_removed_allowlists
-from juneau.control.api.mutation import address_check, probe_finder
+from juneau.control.api.mutation import address_check, namespace_decision, probe_finder
 from juneau.control.api.mutation.pod_subnet_and_dns import subnet_of
 from juneau.control.api.resources import (
     ANNOTATION,
@@ -57,6 +58,8 @@ def find_warnings(
 
     `written` is the object as its author wrote it, and `mutated` is the object after mutation.
     """
+    yield from disconnections.warnings(objects, mutated, old, installation.tenancy)
+
     # Allowlists that the change removes. A Subnet without such a list inherits that of its Vpc.
     inherited = objects.get(Vpc, mutated.spec.vpc) if isinstance(mutated, Subnet) else None
     yield from (Refusal(str(removal)) for removal in find_removed_allowlists(mutated, old, inherited))
@@ -103,7 +106,7 @@ def _kind_specific_warnings(
             yield from map(Refusal, unenforced_part_messages(mutated))
             yield from netpol_snat_warnings.warn_of_unmatched_clients(objects, mutated)
         case _, Namespace() if mutated.subnet != old_subnet_label:
-            yield from _namespace_warnings(objects, mutated)
+            yield from _namespace_warnings(objects, mutated, old_subnet_label, installation)
         case _, Subnet() if old is None and mutated.name != DEFAULT_SUBNET:
             yield from cluster_cidrs.check_pod_and_node_overlap(
                 objects, "spec.cidr", mutated.spec.cidr, installation
@@ -238,18 +241,39 @@ def _warn_of_omitted_vpc_annotation(
         yield Refusal(f"it stays in Vpc {old.vpc}, which is not that of its namespace", hint)
 
 
-def _namespace_warnings(objects: Objects, namespace: Namespace) -> Iterator[Refusal]:
+def _warn_of_missing_subnet(
+    objects: Objects, namespace: Namespace, old_label: str, installation: Installation
+) -> Iterator[Refusal]:
+    """Warn if the Subnet in a namespace's label is missing or being deleted, and say what becomes of Pods."""
+    missing = check_exists(objects, f"label {ANNOTATION}subnet", Key("Subnet", namespace.subnet))
+    if missing is None:
+        return
+    cause = f"{missing.cause}, so new Pods are refused until it is created"
+    hint = missing.hint
+    if namespace_decision.is_revoked(objects, namespace):
+        cause += ", and the namespace stays revoked"
+    elif disconnections.all_stay_connected(objects, namespace, installation.tenancy):
+        cause += ", but running Pods stay connected"
+        hint += f"; to disconnect them, set the label to {REVOKED}"
+
+    # The old label's Subnet decides which Vpc the namespace keeps, so a webhook must not miss it.
+    because = missing.because
+    if old_label and old_label != REVOKED:
+        because += (Key("Subnet", old_label),)
+    yield Refusal(cause, hint, because)
+
+
+def _namespace_warnings(
+    objects: Objects, namespace: Namespace, old_label: str, installation: Installation
+) -> Iterator[Refusal]:
     """Warn if the new value of a namespace's label `subnet` names a missing Subnet, or leaves its Services in
     another Vpc than its new Pods.
     """
-    if namespace.subnet == REVOKED:
+    if namespace_decision.says_revoked(namespace) and namespace_decision.is_revoked(objects, namespace):
         return  # this value names no Subnet: an operator denies the namespace every Vpc on purpose
     key = Key("Subnet", namespace.subnet or DEFAULT_SUBNET)
     if key.name != DEFAULT_SUBNET:
-        missing = check_exists(objects, f"label {ANNOTATION}subnet", key)
-        if missing:
-            cause = f"{missing.cause}, so new Pods are refused until it is created"
-            yield Refusal(cause, missing.hint, missing.because)
+        yield from _warn_of_missing_subnet(objects, namespace, old_label, installation)
 
     # A Service keeps its Vpc when the label changes, but new Pods follow the label.
     subnet = objects.get(Subnet, key.name)
