@@ -16,6 +16,8 @@ _VPCS = ["red", "blue", "green", "grey"]
 """Each has a namespace of its name."""
 _COMMON = "common"
 """A namespace with Pods of all Vpcs, and the name of a Subnet that any Vpc may have."""
+_LATE_SUBNETS = ["late", "revoked"]
+"""Subnets that are created after a namespace's label has named them."""
 _APPS = ["web", "web", "db"]
 _MAX_PODS = 14
 _ALL_SUBNETS = "10.80.0.0/13"
@@ -57,6 +59,7 @@ class Draw:
             self.reinstall_tenant: 3,
             self.put_vpc: 3,
             self.revoke_namespace: 2,
+            self.relabel_namespace: 2,
             self.add_subnet: 2,
             self.replace_subnet: 1.5,
             self.start_pod: 3,
@@ -256,6 +259,70 @@ class Draw:
         pod = self._one(pod for pod in self._now.all("Pod") if not pod.is_ordinary)
         term = {"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": [pod.namespace]}
         yield self._edit("Vpc", pod.vpc, allowedNamespaces={"matchExpressions": [term]})
+
+    def relabel_namespace(self):
+        """Let a namespace's label go through slips and decisions, with faults between, and then remove it."""
+        # A check ends all faults, and lets all Pods start. One that has not started would never start.
+        yield ["check"]
+        pod = self._one(pod for pod in self._now.all("Pod") if pod.namespace != _COMMON)
+        namespace = pod.namespace
+        vpc_spec = self._now.spec("Vpc", pod.vpc)
+
+        # The previous release takes a slip for a decision.
+        has_previous = bool(self._now.get("Previous", "three"))
+        yield ["roll_out", "three", "current"]
+        yield ["label_namespace", namespace, pod.subnet]
+        yield ["check"]
+        if self._chance(0.7):
+            yield self._edit("Vpc", pod.vpc, byLabel=True, allowedNamespaces=None)
+
+        for _ in range(2):
+            if self._chance(0.7):
+                yield self._fault_during_relabelling(pod.node)
+            for _ in range(self._one([1, 2, 3])):
+                yield from self._change_label(pod)
+                if self._chance(0.5):
+                    yield ["wait"]
+            if self._chance(0.3):
+                yield ["kill", pod.node]
+            yield ["check"]
+
+        yield ["label_namespace", namespace, pod.subnet]
+        yield ["put", "Vpc", pod.vpc, vpc_spec]
+        yield ["check"]
+        yield ["label_namespace", namespace, None]
+        for name in _LATE_SUBNETS:
+            yield ["delete", "Subnet", name]
+        if has_previous:
+            yield ["roll_out", "three", "previous"]
+
+    def _fault_during_relabelling(self, node):
+        delays = [["delay", node, kind, self._chance(0.3)] for kind in ("all", "Namespace", "Subnet")]
+        return self._one([*delays, ["pause", node], ["kill", node], ["kill", "controller"]])
+
+    def _change_label(self, pod):
+        """Yield a typo, a revocation, a move, or a label whose Subnet comes late and may be deleted again."""
+        if self._chance(0.7):
+            values = [
+                "typo",
+                "typo",
+                "other-typo",
+                "Revoked",
+                "REVOKED",
+                pod.subnet,
+                self._any("Subnet").name,
+            ]
+            yield ["label_namespace", pod.namespace, self._one(values)]
+            return
+
+        name = self._one(_LATE_SUBNETS)
+        vpc = self._one([pod.vpc, self._any("Vpc").name])
+        yield ["label_namespace", pod.namespace, name]
+        unused = [cidr for cidr in at.SUBNET_CIDRS if cidr not in self._cidrs(vpc)]
+        if unused and not self._now.get("Subnet", name):
+            yield ["put", "Subnet", name, {"vpc": vpc, "cidr": self._one(unused)}]
+        if self._chance(0.5):
+            yield ["delete", "Subnet", name]
 
     def add_subnet(self, vpc=None, name=None, cidr=None):
         vpc = vpc or self._any("Vpc").name

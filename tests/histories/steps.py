@@ -5,6 +5,7 @@ import json
 ARGUMENTS = {
     "put": ("kind", "name", "spec"),
     "delete": ("kind", "name"),
+    "label_namespace": ("name", "subnet"),
     "move_address": ("address", "node"),
     "set_routed_cidrs": ("cidrs",),
     "start_pod": ("name", "subnet", "node", "app", "address"),

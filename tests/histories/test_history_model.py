@@ -141,6 +141,18 @@ def test_a_revoked_pod_reaches_only_itself_and_is_not_reached(example):
     assert reached(example, "10.80.0.11") == [example.server]
 
 
+def test_a_label_that_names_a_missing_subnet_keeps_the_last_decision(example):
+    def reached_with(label):
+        example.label_namespace("red", label)
+        return reached(example, "10.80.0.11")
+
+    home = example.pods[example.server].subnet
+    example.put("Vpc", "red", {"byLabel": True})
+    assert reached_with("typo") == []
+    assert reached_with(home) == reached_with("typo") == [example.server]
+    assert reached_with("revoked") == reached_with("typo") == []
+
+
 def test_dns_forwards_the_names_to_which_the_subnet_has_egress(example):
     def forwarded():
         client = example.pods[example.client]

@@ -22,6 +22,7 @@ class Object:
     """A resource other than a Pod, or one of these:
 
     Holder    the node that has an egress address
+    Namespace one with the label `subnet`; `earlier` in its spec is what was decided before
     Routed    the `routedCIDRs` of Vpc default
     Previous  a node that runs the previous release
     """
@@ -30,7 +31,7 @@ class Object:
     """With `NAMESPACE/` before it, if it has one."""
     life: str
     spec: dict
-    """As in the manifest. A Service has the shorter form that rig/manifests.py reads."""
+    """As in the manifest. rig/manifests.py reads a Service's shorter form, and a Vpc's `byLabel`."""
     vpc_lives: dict = field(default_factory=dict)
     """By name, the lives of the Vpcs that it was written for."""
 

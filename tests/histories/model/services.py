@@ -2,6 +2,8 @@
 
 from tests.histories.model.config import DEFAULT, Grade
 
+REVOKED = "Revoked"
+
 
 def provider_spec(config, vpc):
     return config.spec("Vpc", vpc).get("service", {}).get("provider", {})
@@ -13,8 +15,26 @@ def snat_cidr(config, vpc):
     return subnet.spec["cidr"] if subnet and subnet.vpc == vpc else None
 
 
+def decision(config, namespace):
+    """Return what a namespace's label decides: the life of a Vpc, REVOKED, or None if it has no label.
+
+    A label that names a missing Subnet changes nothing (docs/reference/tenancy.md).
+    """
+    spec = config.spec("Namespace", namespace)
+    if not spec:
+        return None
+    if subnet := config.get("Subnet", spec["subnet"]):
+        return subnet.vpc_lives[subnet.vpc]
+    return REVOKED if spec["subnet"].lower() == "revoked" else spec["earlier"]
+
+
 def allows_namespace(config, vpc, namespace):
-    """Histories write only selectors that exclude names."""
+    """Histories write only selectors that exclude names. A Vpc with `byLabel` has no selector."""
+    decided = decision(config, namespace)
+    if decided == REVOKED:
+        return False
+    if config.spec("Vpc", vpc).get("byLabel"):
+        return decided == config.get("Vpc", vpc).life
     terms = config.spec("Vpc", vpc).get("allowedNamespaces", {}).get("matchExpressions", ())
     return all(namespace not in term["values"] for term in terms)
 

@@ -10,6 +10,8 @@ _PORTS = [{"name": "tcp", "protocol": "TCP"}, {"name": "udp", "protocol": "UDP"}
 def written(kind, name, spec):
     if kind == "Service":
         return _service(name, spec)
+    if kind == "Vpc":
+        spec = _vpc_spec(spec)
     return _resource(kind, name, {}, spec=spec) if spec else _resource(kind, name, {})
 
 
@@ -70,6 +72,18 @@ def _endpoint(pod, uid):
             "terminating": pod.state == "terminating",
         },
     }
+
+
+def _vpc_spec(short):
+    """The cluster has strict tenancy. Unless a Vpc has `byLabel`, its default selector admits everybody."""
+    spec = {"allowedNamespaces": {}} | short
+    if spec.pop("byLabel", False):
+        del spec["allowedNamespaces"]
+    return spec
+
+
+def namespace(name, subnet):
+    return _resource("Namespace", name, {"labels": _annotations({"subnet": subnet})})
 
 
 def _service(name, short):

@@ -73,6 +73,22 @@ class World:
         if kind == "Vpc":
             self._timeline.delete("RouteTable", name)
 
+    def label_namespace(self, name, subnet):
+        """Set the label `subnet`. With None, remove it, by way of the value `default`."""
+
+        async def write():
+            if not self._cluster.live("Namespace", name):
+                await self._store.create(manifests.namespace(name, None))
+            for value in [subnet] if subnet else [DEFAULT, None]:
+                labels = manifests.namespace(name, value).metadata.labels
+                await self._store.update(self._cluster.live("Namespace", name).with_metadata(labels=labels))
+
+        self._write(write)
+        if subnet:
+            self._timeline.label_namespace(name, subnet)
+        elif self._timeline.now.get("Namespace", name):
+            self._timeline.delete("Namespace", name)
+
     def move_address(self, address, node):
         if node:
             self._timeline.put("Holder", address, {"node": node})
@@ -273,6 +289,8 @@ class World:
         self.heal()
         for name in list(self.sandboxes):
             self.stop_pod(name)
+        for name in self._timeline.now.names("Namespace"):
+            self.label_namespace(name, None)
         for address in self._timeline.now.names("Holder"):
             self.move_address(address, None)
         self.set_routed_cidrs([])
