@@ -173,6 +173,13 @@ async def test_without_a_record_the_subnet_in_the_label_stays_while_pods_depend_
     with pytest.raises(Refused, match="this disconnects 2 running Pods"):
         await tenant.delete(Subnet, "late")
 
+    # Pods that are ending do not hold it back.
+    for name in "p", "q":
+        await tenant.store.update(tenant.get(Pod, name).with_metadata(finalizers=("example.test/slow",)))
+        await tenant.delete(Pod, name)
+    await tenant.delete(Subnet, "late")
+    assert tenant.objects.get(Subnet, "late") is None
+
 
 async def test_a_label_that_bypasses_admission_keeps_no_vpc(tenant):
     await tenant.apply(label("typo"))

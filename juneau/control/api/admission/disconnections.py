@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from juneau.control.api.admission import tenancy
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
-from juneau.control.api.graph.deletion_protection import may_be_deleted_in_use
+from juneau.control.api.graph.deletion_protection import live_root_owner, may_be_deleted_in_use
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.mutation import namespace_decision
 from juneau.control.api.resources import ANNOTATION, Namespace, NetworkInterface, Pod, Resource, Subnet, Vpc
@@ -76,12 +76,13 @@ def check_subnet_deletion(objects: Objects, subnet: Subnet, rules: Tenancy) -> I
             cause = f"without it, {namespace} would get {earlier_vpc} back, which it has left"
             yield Refusal(cause, _RELABEL_FIRST, because=(namespace.key,))
 
-    # The Subnet's own Pods lose nothing, because it stays until they are gone.
+    # The Subnet's own Pods lose nothing, because it stays until they are gone. Pods that are being deleted
+    # do not hold it back.
     interfaces = (
         interface
         for namespace in namespaces
         for interface in objects.inside(NetworkInterface, namespace.name)
-        if interface.spec.subnet != subnet.name
+        if interface.spec.subnet != subnet.name and live_root_owner(objects, interface) is not None
     )
     losses = list(_find_losses(objects, interfaces, subnet, rules, is_deleted=True))
     if losses:
