@@ -25,8 +25,7 @@ spec:
   minReadySeconds: 5  # a daemon that fails soon after its start stops the upgrade
   template:
     metadata:
-      # Without the second label, the previous release's webhook would trust the Node's label in place of its proof.
-      labels: {app: juneau-node, juneau.loutres.me/node-proofs: "true"}
+      labels: {app: juneau-node}
       annotations: {kubectl.kubernetes.io/default-container: node}
     spec:
       serviceAccountName: juneau-node

@@ -23,6 +23,7 @@ from juneau.base.packet_event_counter import Counts
 from juneau.model.cluster import ClusterView, Service, ServicePort, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.netstack.aio import AsyncStack
+from juneau.netstack.aio.shared_loop import SharedLoop
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link
 from juneau.packetplane.io.dispatcher import Dispatcher
@@ -233,12 +234,6 @@ class NoMaps:
 
 def _take_turns(stack: Any) -> None:
     """Let the stack share its loop as in a worker."""
-    if hasattr(stack, "read_budget"):  # a build of 0.12.0, for comparison
-        stack.scheduler.rationing = stack.read_budget
-        return
-
-    from juneau.netstack.aio.shared_loop import SharedLoop
-
     # The account's clock stands still, because callgrind would make each callback slow.
     stack.scheduler.use_account(SharedLoop(stack.loop, (0.0).conjugate).new_account())
 

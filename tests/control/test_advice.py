@@ -9,6 +9,7 @@ import pytest
 from juneau.control.api import resources as res
 from juneau.control.api.admission import vpcs_subnets_route_tables
 from juneau.control.api.conversion.storage_keys import annotation_of, key_of
+from juneau.control.controllers.base import ready
 from juneau.control.store.interface import Refused
 from juneau.model.egress_addresses import MAX_PER_CLUSTER
 from tests.control.cluster import node, parse
@@ -397,22 +398,19 @@ async def test_the_advice_for_a_grant_that_would_outlive_its_vpc(cluster):
     assert cluster.warn(cluster.objects, None, shop) == []
 
 
-@pytest.mark.parametrize(
-    ("field", "text"), [("allowedDomains", "[example.org]"), ("egressAddress", "198.51.100.7")]
-)
-async def test_a_gateway_that_a_rollback_has_pruned_is_recreated_without_the_field(cluster, field, text):
+@pytest.mark.parametrize("reason", ["DomainsLost", "AddressLost"])
+async def test_a_gateway_that_a_rollback_has_pruned_stays_closed_until_it_is_recreated(cluster, reason):
     plain = ours("NATGateway", "out", "{vpc: shop}")
-    await run(cluster, (vpc("shop", EGRESS), ours("NATGateway", "out", f"{{vpc: shop, {field}: {text}}}")))
+    await run(cluster, (vpc("shop", EGRESS), plain))
 
-    # An earlier CRD removes the field, and its table id in the status.
+    # 0.13.0 stores this status.
     await cluster.stop()
-    await cluster.write(plain)
-    await cluster.clear_status(res.NATGateway, "out")
+    status = {"conditions": [ready(False, reason, "a rollback has removed a field").to_json()]}
+    stored = res.NATGateway.model_validate(cluster.get(res.NATGateway, "out").to_json() | {"status": status})
+    await cluster.store.update_status(stored)
     await cluster.start()
     await cluster.settled()
-    assert cluster.state(res.NATGateway, "out").message == (
-        f"a rollback has removed spec.{field}: set it again, or recreate the gateway without it"
-    )
+    assert cluster.get(res.NATGateway, "out").status.table_id == 0
 
     await run(cluster, (delete(res.NATGateway, "out"), plain))
     assert cluster.state(res.NATGateway, "out").status == "True"

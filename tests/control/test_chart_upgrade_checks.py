@@ -12,7 +12,6 @@ import yaml
 from juneau import __version__
 from tests.control.bare_plane import INSTALL, helm
 from tests.control.bare_plane import plane as plane
-from tests.e2e.earlier_release import check_out
 from tests.manifests.helm_template import objects, template
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
@@ -45,11 +44,11 @@ def test_an_old_installation_is_refused_before_anything_changes(plane):
     helm(plane, *INSTALL, "--no-hooks")
     daemon_set = "-n=juneau-system", "daemonset/juneau-node"
 
-    plane.kubectl("set", "image", *daemon_set, "node=example/juneau:0.11.0")
+    plane.kubectl("set", "image", *daemon_set, "node=example/juneau:0.12.0")
     before = plane.kubectl("get", *daemon_set, "-o=json").stdout
     refusal = helm(plane, *INSTALL, status=1)
-    assert "juneau 0.11.0 is installed, and this chart upgrades only from 0.12.0" in refusal
-    assert "first upgrade with the chart, the image and the changelog of 0.12.0" in refusal
+    assert "juneau 0.12.0 is installed, and this chart upgrades only from 0.13.0" in refusal
+    assert "first upgrade with the chart, the image and the changelog of 0.13.0" in refusal
     assert plane.kubectl("get", *daemon_set, "-o=json").stdout == before
     assert len(json.loads(helm(plane, "history", "juneau", "-o=json"))) == 1
 
@@ -76,11 +75,11 @@ def test_the_preflight_asks_a_running_image_for_its_version(plane, tmp_path):
     [_wait, _objects, container] = preflight["spec"]["template"]["spec"]["containers"]
     assert container["image"] == DIGEST
 
-    for version in ("0.9.0", "0.11.0"):
+    for version in ("0.9.0", "0.12.0"):
         done = run_container(container, tmp_path, f"echo juneau {version}")
         assert done.returncode == 1
-        assert f"juneau {version} is installed, and this chart upgrades only from 0.12.0" in done.stdout
-    for version in ("0.12.0", "0.100.0", "1.0.0"):
+        assert f"juneau {version} is installed, and this chart upgrades only from 0.13.0" in done.stdout
+    for version in ("0.13.0", "0.100.0", "1.0.0"):
         assert run_container(container, tmp_path, f"echo juneau {version}").returncode == 0
 
 
@@ -97,12 +96,11 @@ def container_of(kind, *options):
     return hook["spec"]["template"]["spec"]["containers"][0]
 
 
-def test_the_preflight_refuses_the_image_of_the_previous_release(tmp_path):
+def test_the_preflight_refuses_an_image_that_is_older_than_the_chart(tmp_path):
     container = container_of("Job")
     juneau = f'[ $1 = wait-for-nodes ] && echo "runs $*" || {JUNEAU} "$@"'
 
-    check_out(tmp_path / "previous")
-    done = run_container(container, tmp_path, f"export PYTHONPATH={tmp_path}/previous; {juneau}")
+    done = run_container(container, tmp_path, f"[ $1 = --version ] && echo juneau 0.12.0 && exit; {juneau}")
     assert done.returncode == 1
     assert "the image is older than this chart" in done.stdout
     assert "runs" not in done.stdout

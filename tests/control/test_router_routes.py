@@ -79,7 +79,7 @@ async def test_the_reason_of_the_route(blue, changes, reason):
     assert route.state == ("Blackhole" if reason else "Active")
 
 
-async def test_a_target_that_a_rollback_has_pruned_is_reported(blue):
+async def test_a_stored_route_without_its_router_is_reported(blue):
     blue.admits = False
     await blue.apply(table(via="type: router"))
     assert blue.get(res.RouteTable, "edge").status.routes[-1].reason == "RouterMissing"

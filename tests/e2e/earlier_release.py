@@ -17,7 +17,7 @@ from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
 from tests.e2e.objects import ours
 
-EARLIER: Final = "7bbc935b18397229e2537ef26d8f17388333fa7a"
+EARLIER: Final = "b10f6cf2084695c9fdd318bb5e2f45096a5ef555"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
 
 

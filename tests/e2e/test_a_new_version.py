@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
 from e2e.cluster.client import Client
 from juneau.control.api import generated_names
+from juneau.control.api.cluster_settings import INIT_IMAGE
 from tests.docs.doc_blocks import ROOT
 from tests.e2e import images, node_state, traffic
 from tests.e2e.doc_commands import follow
@@ -30,7 +31,7 @@ from tests.e2e.earlier_release import (
 )
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
-from tests.manifests.stored_data import by_name, lost
+from tests.manifests.stored_data import by_name, lost, without_rollback_guards
 from tests.timing.waiting import wait_until, wait_until_gone
 
 pytestmark = pytest.mark.cluster
@@ -58,6 +59,7 @@ def earlier(
         abi.read_text().replace("_ENDPOINT_FLOW.size, ENDPOINT_FLOWS", "_ENDPOINT_FLOW.size, 100_000")
     )
     cluster.load(images.pack("juneau:resized", top_layer(source, tmp_path / "resized"), *below))
+    images.tag_tools(cluster, f"docker.io/library/{INIT_IMAGE}")
     _install(cluster, source, "resized")
     cluster.kubectl("wait", "--for=create", "subnet/default")
     yield cluster
@@ -72,13 +74,9 @@ def earlier(
 def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     earlier: Client, say: Callable[[str], None], tmp_path: Path
 ) -> None:
-    traffic.create(earlier)
+    traffic.create(earlier, allowedNamespaces=_TRAFFIC)  # its Pods name their Subnets in annotations
     manifests = str(Path(__file__).with_name("every_kind.yaml"))
     earlier.kubectl("apply", "--server-side", "-f", manifests)
-    # The upgrade turns strict tenancy on, and the Pods name their Subnets in annotations.
-    for vpc in ("red", "gold", "shop", "bank"):
-        selector = json.dumps({"spec": {"allowedNamespaces": _TRAFFIC}})
-        earlier.kubectl("patch", f"vpc/{vpc}", "--type=merge", f"-p={selector}")
     earlier.kubectl("wait", "--for=condition=Ready", "-f", manifests)
     for what in (
         ("--for=create", *_nat_attachments(earlier)),
@@ -101,7 +99,8 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
         _keep(earlier, Path(folder))
 
     with _all_programs_replaced(earlier), traffic.undisturbed(earlier, say, new_pods=True):
-        follow(earlier, "kustomize install", folder=_with_allowed_server(tmp_path / "overlay"))
+        _write_overlay(tmp_path / "overlay/deploy", ROOT / "deploy")
+        follow(earlier, "kustomize install", folder=tmp_path / "overlay")
         wait_for_rollouts(earlier)
         traffic.wait_for_daemons(earlier)
     assert _ready_since(earlier) == ready_since
@@ -112,7 +111,7 @@ def test_an_upgrade_interrupts_no_traffic_and_keeps_what_was_stored(
     assert sum("converted" in line and "endpoint_flow_map" in line for line in logs) == len(earlier.nodes)
 
     wait_for_new_controllers(earlier)
-    assert not list(lost(by_name(objects), by_name(list_objects(earlier, "juneau"))))
+    assert not list(lost(by_name(without_rollback_guards(objects)), by_name(list_objects(earlier, "juneau"))))
     assert _records(earlier) == records
     assert _source_at_platform(earlier) == caller_address
     earlier.apply(ours("NATGateway", "shop", vpc="shop"))  # it gets an id from a pool of the earlier release
@@ -229,22 +228,20 @@ def _caller_record(cluster: Client) -> str:
 
 def _source_at_platform(cluster: Client) -> IPv4Address:
     curl = f"until curl -s --max-time 2 {_TO_PLATFORM}/clientip; do sleep 0.2; done"
-    seen = cluster.kubectl("exec", f"-n={traffic.NAMESPACE}", "red", "--", "timeout", "180", "sh", "-c", curl)
+    seen = cluster.kubectl(
+        "exec", "-q", f"-n={traffic.NAMESPACE}", "red", "--", "timeout", "180", "sh", "-c", curl
+    )
     return IPv4Address(seen.partition(":")[0])
 
 
 def _install(cluster: Client, source: Path, tag: str) -> None:
-    overlay = source / tag
-    overlay.mkdir(exist_ok=True)
-    kustomization = {"resources": ["../deploy"], "images": [{"name": "juneau", "newTag": tag}]}
-    (overlay / "kustomization.yaml").write_text(json.dumps(kustomization))
-    cluster.kubectl("apply", "--server-side", "-k", str(overlay))
+    _write_overlay(source / tag, source / "deploy", images=[{"name": "juneau", "newTag": tag}])
+    cluster.kubectl("apply", "--server-side", "-k", str(source / tag))
     wait_for_rollouts(cluster)
 
 
-def _with_allowed_server(folder: Path) -> Path:
-    """Make `deploy` in this folder an overlay that allows _PRIVATE_CIDR, as the installation guide says."""
-    overlay = folder / "deploy"
+def _write_overlay(overlay: Path, base: Path, **fields: Any) -> None:
+    """Write a kustomization with these fields that allows _PRIVATE_CIDR, as the installation guide says."""
     overlay.mkdir(parents=True)
     changes = (
         (
@@ -258,9 +255,8 @@ def _with_allowed_server(folder: Path) -> Path:
         {"target": target, "patch": json.dumps([{"op": "add", "path": path, "value": value}])}
         for target, path, value in changes
     ]
-    kustomization = {"resources": [os.path.relpath(ROOT / "deploy", overlay)], "patches": patches}
+    kustomization = {"resources": [os.path.relpath(base, overlay)], "patches": patches} | fields
     (overlay / "kustomization.yaml").write_text(json.dumps(kustomization))
-    return folder
 
 
 def _nat_attachments(cluster: Client) -> list[str]:

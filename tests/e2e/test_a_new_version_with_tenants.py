@@ -32,13 +32,11 @@ PAGE = "docs/operate/tenants.md"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
 # Both images contain the tests' service packages, so none is mounted.
 VALUES = {
-    "tenancy": {"strict": True},
     "services": {},
     "serviceState": {},
     "serviceSecrets": {},
     "serviceAddresses": {},
 }
-CHECKING = {"tenancy": {"strict": True, "addressCheck": True}}
 _CALLER = """
 import json, select, sys, time, urllib.request
 answered, failures = 0, []
@@ -75,7 +73,7 @@ def install_earlier(cluster, earlier_image, image, untouched, tmp_path, tmp_path
 @pytest.fixture
 def earlier(cluster, install_earlier, was_checking):
     """The earlier release with the two tenants of the manual."""
-    install_earlier(**(VALUES | CHECKING if was_checking else VALUES))
+    install_earlier(tenancy={"addressCheck": was_checking}, **VALUES)
     follow(cluster, "tenants", PAGE)
     follow(cluster, "work", PAGE)
     return cluster
@@ -175,7 +173,7 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
 
     with _admitting_all_pods(earlier, say):
         current = {"repository": "juneau", "tag": "greeting"}
-        follow(earlier, "upgrade", image=current, node={"startupTaint": TAINT}, **(VALUES | CHECKING))
+        follow(earlier, "upgrade", image=current, node={"startupTaint": TAINT}, **VALUES)
         _wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
@@ -238,8 +236,7 @@ def _installation(cluster):
 def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_commands(
     cluster, install_earlier, say
 ):
-    defaults = {key: value for key, value in VALUES.items() if key != "tenancy"}
-    install_earlier(**defaults)
+    install_earlier(tenancy={"strict": False}, **VALUES)
     for name in ("ada", "bob"):
         cluster.kubectl("create", "namespace", name)
         cluster.kubectl("wait", "--for=create", f"-n={name}", "serviceaccount/default")
@@ -263,10 +260,7 @@ def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_comm
     )
     before = _tenant_state(cluster)
 
-    assert "Subnet blue resolves only the outside names" in faults.plugin(cluster, "audit", None)
-    upgrade = partial(
-        follow, cluster, "upgrade", image={"repository": "juneau", "tag": "greeting"}, **defaults
-    )
+    upgrade = partial(follow, cluster, "upgrade", image={"repository": "juneau", "tag": "greeting"}, **VALUES)
     installed = _installation(cluster)
     with _losing_no_request(cluster, say, "refused upgrade"), pytest.raises(RuntimeError) as refusal:
         upgrade()
@@ -288,7 +282,6 @@ def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_comm
         _wait_for_one_release(cluster)
         wait_for_new_controllers(cluster)
     assert _tenant_state(cluster) == before
-    assert "after upgrade" not in faults.plugin(cluster, "audit", None)
     intruder = json.dumps(pod("intruder", one, "bob", subnet="blue"))
     assert "may not use Vpc blue" in cluster.kubectl("create", "-f=-", text=intruder, check=False)
 

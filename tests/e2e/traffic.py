@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from e2e.cluster.client import Client
 from tests.e2e.objects import Object, ours, pod, service
@@ -25,14 +25,17 @@ _CLIENT, _SERVER, _ENDPOINT = "10.80.0.11", "10.80.0.12", "10.80.255.2"
 _PROGRAM: Final = ("python3", "-c", Path(__file__).with_name("traffic_pod.py").read_text())
 
 
-def create(cluster: Client) -> None:
+def create(cluster: Client, **vpc_spec: Any) -> None:
+    """Start the Pods. `vpc_spec` has more fields for both Vpcs."""
     first, second = (node.name for node in cluster.nodes)
     cluster.make_namespace(NAMESPACE)
     cluster.apply(_pod("ordinary-server", second), _service("ordinary-server", "ordinary-server"))
     for vpc, backend in _BACKENDS.items():
         server = f"{vpc}-server"
         cluster.apply(
-            ours("Vpc", vpc, service={"consume": True}, endpointPool={"cidrs": ["10.80.255.0/28"]}),
+            ours(
+                "Vpc", vpc, service={"consume": True}, endpointPool={"cidrs": ["10.80.255.0/28"]}, **vpc_spec
+            ),
             ours("Subnet", vpc, vpc=vpc, cidr="10.80.0.0/24"),
             ours("VpcEndpoint", vpc, vpc=vpc, service={"namespace": NAMESPACE, "name": backend}),
             _service(server, server, vpc=vpc),
@@ -63,7 +66,7 @@ def isolate(cluster: Client) -> None:
 def call_back(cluster: Client) -> str:
     """Call a client from its server. Return the client's name, or what curl says."""
     curl = "curl", "-sS", "--max-time", "10", f"http://{_CLIENT}:8080/"
-    return cluster.kubectl("exec", f"-n={NAMESPACE}", "red-server", "--", *curl, check=False).strip()
+    return cluster.kubectl("exec", "-q", f"-n={NAMESPACE}", "red-server", "--", *curl, check=False).strip()
 
 
 def delete(cluster: Client) -> None:

@@ -1,6 +1,7 @@
 """Compares what a release has stored with what is there afterwards."""
 
 from collections.abc import Iterator
+from copy import deepcopy
 from typing import Any
 
 _REWRITTEN = ("message", "lastTransitionTime")
@@ -17,6 +18,29 @@ def by_name(items: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
         name = f"{item['kind']}/{metadata.get('namespace', '')}/{metadata['name']}"
         found[name] = item | {"metadata": metadata}
     return found
+
+
+def without_rollback_guards(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Leave out the placeholder claims of NATGateways and their leases, which the controller deletes.
+
+    Their pool's count of allocated ids is left out too, because it falls.
+    """
+    guards = {
+        item["metadata"]["name"]
+        for item in items
+        if item["kind"] == "AllocationClaim" and item["spec"]["attribute"] == "rollbackGuard"
+    }
+
+    def is_of_a_guard(item: dict[str, Any]) -> bool:
+        if item["kind"] == "AllocationLease":
+            return item["spec"]["claimRef"]["name"] in guards
+        return item["kind"] == "AllocationClaim" and item["metadata"]["name"] in guards
+
+    kept = deepcopy([item for item in items if not is_of_a_guard(item)])
+    for item in kept:
+        if guards and (item["kind"], item["metadata"]["name"]) == ("AllocationPool", "route-table-id"):
+            del item["status"]["allocated"]
+    return kept
 
 
 def lost(old: Any, new: Any, path: str = "", *, exactly: bool = False) -> Iterator[str]:

@@ -18,7 +18,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.cni.container_records import Records
 from juneau.services.load import own_services
 from juneau.services.members import claim_of
-from tests.manifests.stored_data import by_name, lost
+from tests.manifests.stored_data import by_name, lost, without_rollback_guards
 
 STORED = Path(__file__).with_name("stored")
 INSTALLATION = Installation([claim_of(service) for service in own_services()])
@@ -76,9 +76,11 @@ async def test_todays_controllers_change_nothing_of_them(items):
         running.cancel()
         await asyncio.wait([running])
     after = [written(each) for kind in res.ALL for each in store.objects.all(kind)]
-    assert not list(lost(ours(items), ours(after)))
+    kept = ours(without_rollback_guards(items))
+    assert not list(lost(kept, ours(after)))
+    assert without_rollback_guards(after) == after
     assert audit(store.objects) == []
-    for item in ours(items).values():  # admission must not refuse what it finds there
+    for item in kept.values():  # admission must not refuse what it finds there
         found = store.objects.at(read(item).key)
         await store.update(found.with_metadata(labels=found.metadata.labels | {"edited": "yes"}))
 

@@ -1,5 +1,5 @@
 {{/* The oldest release from which this chart upgrades. */}}
-{{- define "juneau.oldestInstalled" -}}0.12.0{{- end -}}
+{{- define "juneau.oldestInstalled" -}}0.13.0{{- end -}}
 
 {{/* Why an upgrade is refused. Argument: the installed version. */}}
 {{- define "juneau.tooOld" -}}
@@ -40,16 +40,14 @@ count, because the upgrade may be what replaces its broken image. */}}
 version=`juneau --version | cut -d " " -f 2`; ! printf '%s\n' {{ . }} "$version" | sort --version-sort --check=quiet
 {{- end -}}
 
-{{/* A container's command, which runs `juneau` with the container's args unless the image is older than the chart. An
-image that was built between two releases has the earlier one's version, so the chart's newest flag is tried too. */}}
+{{/* A container's command, which runs `juneau` with the container's args unless the image is older than the chart. */}}
 {{- define "juneau.juneauUnlessTooOld" -}}
 command:
 - sh
 - -ec
 - |
   juneau --version
-  if {{ include "juneau.isOlderThan" .Chart.AppVersion }} ||
-     ! juneau load-packages --worker-memory=1024 --help >/dev/null 2>&1; then
+  if {{ include "juneau.isOlderThan" .Chart.AppVersion }}; then
     echo {{ include "juneau.imageTooOld" . | quote }}
     exit 1
   fi

@@ -44,18 +44,6 @@ def claim(pool: str, owner: Key, attribute: str) -> str:
     return _joined_name(pool, owner.kind.lower(), owner.namespace, owner.name, field)
 
 
-def rollback_guards(gateway: Key) -> tuple[str, str]:
-    """Return the names of a NATGateway's two guards: that for `allowedDomains`, and that for `egressAddress`.
-
-    A guard is a placeholder AllocationClaim which records that the field was set, because a CRD without
-    the field removes it. The guards have the names of claims for `status.tableID` and
-    `status.domainTableID`.
-    """
-    table_claim = claim(ROUTE_TABLE_IDS, gateway, "status.tableID")
-    domain_table_claim = claim(ROUTE_TABLE_IDS, gateway, "status.domainTableID")
-    return table_claim, domain_table_claim
-
-
 def pod_address_field(pod: str) -> str:
     """Return `spec.attribute` of the AllocationClaim for the address that a VpcEndpoint gives to one backend
     Pod. The Pod's name is hashed, because it may be too long.

@@ -359,11 +359,6 @@ class ClaimController(Controller[AllocationClaim]):
             case _ if self._is_gone(changed.key, changed.metadata.uid):
                 owned = self.objects.owned(changed.metadata.uid)
                 yield from (dependent for dependent in owned if isinstance(dependent, AllocationClaim))
-                # A NATGateway also has placeholder claims that it does not own. They are found by name.
-                if changed.kind == "NATGateway":
-                    yield from (
-                        Key("AllocationClaim", name) for name in generated_names.rollback_guards(changed.key)
-                    )
 
     def _on_claim_change(self, old: AllocationClaim) -> Iterator[Key]:
         """If the claim `old` was deleted or its spec has changed, take it off the waiting lists, and yield
@@ -482,9 +477,9 @@ class ClaimController(Controller[AllocationClaim]):
         misses an object that is deleted and created again while its garbage collector is disconnected.
         """
         claimant = claim.spec.resource_ref
-        is_gateway_placeholder = (claimant.kind, claim.spec.attribute) == ("NATGateway", ROLLBACK_GUARD)
-        # These claims have no owner reference, so nobody can have orphaned them on purpose.
-        if claimant.namespace or (is_gateway_placeholder and claimant.uid):
+        if (claimant.kind, claim.spec.attribute) == ("NATGateway", ROLLBACK_GUARD):
+            return True
+        if claimant.namespace:  # the claim has no owner reference, so nobody can have orphaned it on purpose
             return self._is_gone(claimant.key, claimant.uid)
         if claimant.kind == "VpcEndpoint" and not claimant.uid and _is_generated(claim):
             # The claim of an endpoint with a wildcard names no uid, so look the endpoint up by name. Such a

@@ -24,9 +24,8 @@ from juneau.control.api.resources.meta import (
 from juneau.model.domain_patterns import parse_with_ports
 
 ROLLBACK_GUARD: Final = "rollbackGuard"
-"""The `spec.attribute` of a placeholder AllocationClaim for a gateway with `allowedDomains` or
-`egressAddress`. After a rollback, the claim keeps a controller that does not know the field from opening the
-gateway without it: see decisions 0059 and 0100.
+"""The `spec.attribute` of the placeholder AllocationClaims that 0.13.0 and earlier releases store for a
+gateway with `allowedDomains` or `egressAddress`. Nothing uses their ids, so the controller deletes them.
 """
 
 
