@@ -13,6 +13,7 @@ from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Condition, Node, NodeAddress, NodeStatus, ObjectMeta, R, Resource
 from juneau.control.apply import apply
+from juneau.control.controllers.base import ready
 from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.store.embedded import EmbeddedStore
@@ -105,10 +106,13 @@ class Cluster:
             for resource in parse(each):
                 await apply(self.store, resource)
 
-    async def clear_status(self, kind: type[Resource], name: str) -> None:
-        """Remove all fields of a cluster-scoped object's status, as a CRD without them does."""
+    async def clear_status(self, kind: type[Resource], name: str, *, reason: str = "") -> None:
+        """Remove all fields of a cluster-scoped object's status, as a CRD without them does. With a `reason`,
+        the status then says that the object is not ready.
+        """
         stored = await self.store.get(kind, name)
-        await self.store.update_status(kind.model_validate(stored.to_json() | {"status": {}}))
+        status = {"conditions": [ready(False, reason)]} if reason else {}
+        await self.store.update_status(kind.model_validate(stored.to_json() | {"status": status}))
 
     async def delete(self, kind: type[Resource], name: str, namespace: str = "default") -> None:
         await self.store.delete(kind, name, _namespace(kind, namespace))

@@ -9,7 +9,6 @@ import pytest
 from juneau.control.api import resources as res
 from juneau.control.api.admission import vpcs_subnets_route_tables
 from juneau.control.api.conversion.storage_keys import annotation_of, key_of
-from juneau.control.controllers.base import ready
 from juneau.control.store.interface import Refused
 from juneau.model.egress_addresses import MAX_PER_CLUSTER
 from tests.control.cluster import node, parse
@@ -396,24 +395,6 @@ async def test_the_advice_for_a_grant_that_would_outlive_its_vpc(cluster):
 
     await cluster.delete(res.Service, "web")
     assert cluster.warn(cluster.objects, None, shop) == []
-
-
-@pytest.mark.parametrize("reason", ["DomainsLost", "AddressLost"])
-async def test_a_gateway_that_a_rollback_has_pruned_stays_closed_until_it_is_recreated(cluster, reason):
-    plain = ours("NATGateway", "out", "{vpc: shop}")
-    await run(cluster, (vpc("shop", EGRESS), plain))
-
-    # 0.13.0 stores this status.
-    await cluster.stop()
-    status = {"conditions": [ready(False, reason, "a rollback has removed a field").to_json()]}
-    stored = res.NATGateway.model_validate(cluster.get(res.NATGateway, "out").to_json() | {"status": status})
-    await cluster.store.update_status(stored)
-    await cluster.start()
-    await cluster.settled()
-    assert cluster.get(res.NATGateway, "out").status.table_id == 0
-
-    await run(cluster, (delete(res.NATGateway, "out"), plain))
-    assert cluster.state(res.NATGateway, "out").status == "True"
 
 
 async def test_the_advice_for_a_vpc_with_too_many_subnets(cluster, monkeypatch):

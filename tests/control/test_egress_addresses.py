@@ -139,10 +139,10 @@ async def test_a_stored_gateway_that_has_lost_its_address_stays_closed(embedded)
     await embedded.apply(owner(), *(gateway(form, name=form) for form in FORMS))
     await embedded.stop()
 
-    # A CRD without the fields prunes them, and leaves the guards.
+    # A CRD without the fields has pruned them, and 0.13.0 has reported that.
     await embedded.write(vpc("blue"), gateway("plain", name="address"), gateway("domains", name="both"))
     for name in ("address", "both"):
-        await embedded.clear_status(NATGateway, name)
+        await embedded.clear_status(NATGateway, name, reason="AddressLost")
 
     await embedded.start()
     await embedded.apply(owner())

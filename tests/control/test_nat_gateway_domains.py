@@ -1,9 +1,9 @@
-"""`allowedDomains` of a NATGateway: admission, its id, and what release 129327f makes of it."""
+"""`allowedDomains` of a NATGateway: admission, its id, and what earlier releases have stored for it."""
 
 import pytest
 
 from juneau.control.api.admission.nat_gateways import warn_of_differing_allowlists
-from juneau.control.api.resources import AllocationClaim, NATGateway
+from juneau.control.api.resources import AllocationClaim, NATGateway, ObjectMeta
 from juneau.control.ipam_audit import audit
 from tests.control.cluster import Cluster, parse
 from tests.manifests.manifest_text import ours, vpc
@@ -87,11 +87,31 @@ async def test_a_stored_gateway_that_has_lost_its_domains_stays_closed():
     await cluster.apply(gateway(["a.org"]))
     await cluster.stop()
 
-    await cluster.write(gateway())  # a CRD without the field prunes it, and leaves the guard
-    await cluster.clear_status(NATGateway, "out")
+    await cluster.write(gateway())  # a CRD without the field has pruned it, and 0.13.0 has reported that
+    await cluster.clear_status(NATGateway, "out", reason="DomainsLost")
     await cluster.start()
     await cluster.settled()
     assert (cluster.state(NATGateway, "out").reason, ids(cluster)) == ("DomainsLost", (False, False))
     await cluster.apply(gateway(["a.org"]))
     assert (cluster.state(NATGateway, "out").status, ids(cluster)) == ("True", (False, True))
     assert await cluster.stop() is None
+
+
+async def test_a_stored_placeholder_makes_way_for_the_claim_of_its_name(cluster: Cluster):
+    await cluster.apply(vpc("blue"), gateway(["a.org"]))
+    await cluster.stop()
+
+    # 0.13.0 has stored the placeholder, and the user removes the domains during the upgrade.
+    [name] = claims(cluster)
+    claim = cluster.get(AllocationClaim, name)
+    metadata = ObjectMeta(name=name.replace("domain", ""), owner_references=(claim.owner_reference(),))
+    spec = claim.spec.model_copy(update={"attribute": "rollbackGuard"})
+    await cluster.store.create(AllocationClaim(metadata=metadata, spec=spec))
+    await cluster.write(gateway())
+
+    await cluster.start()
+    await cluster.settled()
+    assert ids(cluster) == (True, False)
+    assert {name: each.attribute for name, each in claims(cluster).items()} == {
+        metadata.name: "status.tableID"
+    }

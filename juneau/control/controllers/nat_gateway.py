@@ -49,11 +49,14 @@ class NATGatewayController(Controller[NATGateway]):
 
     async def reconcile(self, gateway: NATGateway) -> None:
         """Give the gateway a table id, and report its conditions."""
+        if _has_lost_a_restriction(gateway):
+            return  # it would allow too much, so it gets no id until it has that field again
+
         if gateway.spec.egress_address:
             await self._allocate(gateway, _EGRESS_TABLE_ID)
         elif gateway.spec.allowed_domains is not None:
             await self._allocate(gateway, _DOMAIN_TABLE_ID)
-        elif not _has_lost_its_restriction(gateway):
+        else:
             await self._allocate(gateway, _TABLE_ID)
 
     async def _allocate(self, gateway: NATGateway, attribute: str) -> None:
@@ -105,13 +108,14 @@ class NATGatewayController(Controller[NATGateway]):
         return condition("Routed", False, "NoRoute", f"no route points to it: {hint}")
 
 
-def _has_lost_its_restriction(gateway: NATGateway) -> bool:
-    """Return whether the stored status says that a rollback has removed `allowedDomains` or `egressAddress`.
-
-    Such a gateway would allow too much, so it gets no table id until it has one of the fields again.
-    """
+def _has_lost_a_restriction(gateway: NATGateway) -> bool:
+    """Return whether the gateway still lacks a field that, by its stored status, a rollback has removed."""
     readiness = gateway.status.condition("Ready")
-    return readiness is not None and readiness.reason in ("DomainsLost", "AddressLost")
+    if readiness is None or gateway.spec.egress_address:
+        return False
+    if readiness.reason == "DomainsLost":
+        return gateway.spec.allowed_domains is None
+    return readiness.reason == "AddressLost"
 
 
 def _user_route_vias(table: RouteTable) -> Iterator[Via]:
