@@ -162,5 +162,3 @@ def test_dns_forwards_the_names_to_which_the_subnet_has_egress(example):
     example.put("NATGateway", "out", {"vpc": "red", "allowedDomains": ["a.test:7000"]})
     example.set_route("red", at.ANYWHERE, "natGateway", "out")
     assert forwarded() == [Grade.MUST, Grade.NEVER]
-    example.put("Previous", "one", {})
-    assert forwarded() == [Grade.MUST, Grade.MAY]

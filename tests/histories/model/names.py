@@ -42,7 +42,7 @@ def is_forwarded(config, pod, name):
 
     # No drawn list of the HTTP proxy has a name.
     routes = written_routes(config, pod) or ()
-    return max([config.never_on(pod.node), *(_egress_by(config, pod, each, name) for each in routes)])
+    return max((_egress_by(config, pod, each, name) for each in routes), default=Grade.NEVER)
 
 
 def _egress_by(config, pod, written, name):

@@ -343,17 +343,16 @@ def _to_node_port(config, probe, is_open, client, *, is_in_cluster=False):
 
     # Open flows continue when the traffic policy changes.
     is_preserved = service.spec.get("externalLocal")
-    may_be_snated = is_in_cluster or config.never_on(node) == Grade.MAY
     snat = services.snat_cidr(config, service.vpc)
     found = []
     if is_preserved or is_open:
         for backend in services.backends(config, service, probe.protocol, is_open=is_open, only_on=node):
             found.append(_from_address(config, probe, backend, "nodePort with client address", client))
-    if snat and (not is_preserved or is_open or may_be_snated):
+    if snat and (not is_preserved or is_open or is_in_cluster):
         for backend in services.backends(config, service, probe.protocol, is_open=is_open):
             found.append(_from_address(config, probe, backend, "nodePort", snat))
 
     # Decision 0050 has the cases in which a client of the cluster is SNATed. We accept either source.
-    is_certain = snat and not (is_preserved and may_be_snated)
+    is_certain = snat and not (is_preserved and is_in_cluster)
     for path in found:
         yield path if is_certain else path._replace(route=Grade.MAY)
