@@ -31,14 +31,14 @@ spec:
     messageExpression: >-
       'Namespace ' + request.namespace + ' may not use Vpc default, the cluster\'s own network, or hostNetwork'
       + ' (with tenancy.strict, only namespaces without the label juneau.loutres.me/subnet may)'
-  # The affinity shows that a strict webhook has seen the Pod. An empty term gets none, because it matches no node.
+  # The affinity shows that the webhook has applied the strict rules. An empty term gets none, because it matches no node.
   - expression: >-
       request.kind.kind != 'Pod' || oldObject != null
       || object.spec.?affinity.?nodeAffinity.?requiredDuringSchedulingIgnoredDuringExecution.?nodeSelectorTerms.orValue([])
       .exists(term, !has(term.matchExpressions) && !has(term.matchFields)
       || term.?matchExpressions.orValue([]).exists(rule, rule.key == 'juneau.loutres.me/absent' && rule.operator == 'DoesNotExist'))
     reason: Forbidden
-    message: the Pod lacks the affinity for nodes without the label juneau.loutres.me/absent, which juneau's webhook adds (does it run with tenancy.strict?)
+    message: the Pod lacks the affinity for nodes without the label juneau.loutres.me/absent, which juneau's webhook adds (if tenancy.strict was just turned on, try again)
   # Of an init container, Kubernetes lets an update change only the image.
   - expression: >-
       request.kind.kind != 'Pod' || oldObject == null
@@ -83,7 +83,7 @@ metadata: {name: juneau-tenancy-namespaces}
 spec: {policyName: juneau-tenancy-namespaces, validationActions: [Deny]}
 ---
 # A Pod of a Subnet is bound only to a Node with its daemon's proof. A Binding does not contain its Pod, so only the
-# namespace can select the requests.
+# namespace can select the requests. While these webhooks exist, every replica applies the strict rules to new Pods.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata:

@@ -63,7 +63,7 @@ def test_max_unavailable_is_the_number_of_nodes_with_both_strategies(strategy, u
 
 def test_one_value_turns_the_kernel_dns_cache_off() -> None:
     assert "- --no-kernel-dns-cache" in template("--set=dns.kernelCache=false").stdout
-    without_the_value = template("--set=dns=null").stdout  # as after `helm upgrade --reuse-values`
+    without_the_value = template("--set=dns=null").stdout
     assert "- --respawn" in without_the_value
     assert "--no-kernel-dns-cache" not in template().stdout + without_the_value
 
@@ -88,7 +88,6 @@ def test_pod_ranges_and_the_overlap_of_subnets_go_to_both_deployments() -> None:
 
 
 def test_the_controller_may_delete_pods_only_if_it_is_to() -> None:
-    # The value is missing after `helm upgrade --reuse-values`.
     for value, deletes in (("true", True), ("null", True), ("false", False)):
         text = template(f"--set=tenancy.deletePodsOutsideSubnet={value}").stdout
         assert ("juneau-pod-deletion" in text) == deletes
@@ -107,8 +106,20 @@ def test_one_value_turns_strict_tenancy_off_with_all_that_depends_on_it() -> Non
     others = "tenancy.allowedServers={192.0.2.1},tenancy.allowSubnetOverlap=true"
     text = template(f"--set=tenancy.strict=false,{others}").stdout
     assert "- --respawn" in text
-    flags = "--strict-tenancy", "--address-check", "--allowed-server", "--allow-subnet-overlap"
-    assert [part for part in (*flags, "name: juneau-tenancy", "juneau-pod-deletion") if part in text] == []
+    flags = "--strict-tenancy", "--allowed-server", "--allow-subnet-overlap"
+    assert [part for part in (*flags, "juneau-pod-deletion") if part in text] == []
+
+    # These two serve the rollouts that turn strict tenancy off and on.
+    rendered = filter(None, yaml.safe_load_all(text))
+    [configuration] = (each for each in rendered if each["metadata"]["name"].startswith("juneau-tenancy"))
+    assert configuration["kind"] == "ValidatingWebhookConfiguration"
+    assert "webhooks" not in configuration
+    assert "- --address-check\n" in text
+
+
+def test_a_copy_of_the_values_of_another_version_is_accepted(tmp_path) -> None:
+    (tmp_path / "copy.yaml").write_text('defaultsOf: {"0.1.0": true}')
+    assert template(f"--values={tmp_path / 'copy.yaml'}").stdout == template().stdout != ""
 
 
 def test_the_address_check_can_be_turned_off_alone() -> None:

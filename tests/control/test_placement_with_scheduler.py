@@ -162,6 +162,18 @@ def test_pods_go_only_to_nodes_whose_own_daemon_has_written_a_proof(running):
         wait_until(lambda: "Success" in bind(running, "manual", "placed", "bindings"))
 
 
+def test_the_policies_admit_the_pods_of_a_replica_from_before_strict_tenancy(running):
+    add_node(running, "new", {})
+    running.end(running.running[0])
+    running.webhook("--address-check")
+
+    tenants_pod = new_pod("manual", "placed", schedulerName="other")
+    wait_until(lambda: "pod/manual created" in create(running, tenants_pod, check=False))
+
+    assert running.get("pod/manual", HERE)["spec"]["initContainers"][0]["name"] == "juneau-address-check"
+    assert "juneau has not started on node new" in bind(running, "manual", "placed", "bindings")
+
+
 def draw_labels(draw, count):
     return {key: draw.choice("123") for key in draw.sample("abc", count)}
 
