@@ -2,19 +2,29 @@
 {{- if lookup "v1" "Service" "default" "kubernetes" }}
 # The first step of an uninstall deletes this ConfigMap, and the policy below refuses that while Pods of Subnets exist.
 # Helm has recorded nothing by then, so the release stays `deployed`. A failed Job would leave it `uninstalling`.
+# It names no namespace, because a post-renderer with kustomize refuses two objects with the same name and namespace.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: juneau-uninstall-guard
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation
+    helm.sh/resource-policy: keep
+{{- /* If a hook has created it, it does not belong to the release, and Helm would refuse to take it over. */}}
+{{- $found := lookup "v1" "ConfigMap" "juneau-system" "juneau-uninstall-guard" }}
+{{- if or (not $found) (eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $found) .Release.Name) }}
+---
+# The same ConfigMap as an ordinary object, so that it also exists after an installation with --no-hooks. Only the hook
+# deletes it, because the policy would also refuse that in a rollback, and in the middle of an uninstall without hooks.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: juneau-uninstall-guard
   namespace: juneau-system
-  annotations:
-    {{- if lookup "v1" "ConfigMap" "juneau-system" "juneau-uninstall-guard" }}
-    helm.sh/hook: pre-delete
-    {{- else }}
-    helm.sh/hook: pre-install,pre-upgrade,pre-delete
-    {{- end }}
-    helm.sh/hook-weight: "-1"
-    helm.sh/hook-delete-policy: before-hook-creation
+  annotations: {helm.sh/resource-policy: keep}
+{{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
