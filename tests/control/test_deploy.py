@@ -50,6 +50,7 @@ def test_kustomize_installs_every_file():
 def test_the_chart_has_the_version_of_the_package():
     chart = yaml.safe_load((DEPLOY / "chart/Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == __version__, "run scripts/manifests"
+    assert yaml.safe_load((DEPLOY / "chart/values.yaml").read_text())["defaultsOf"] == {__version__: True}
     assert yaml.safe_load((DEPLOY / "tenant/Chart.yaml").read_text())["version"] == __version__
 
 

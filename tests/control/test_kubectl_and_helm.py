@@ -125,7 +125,7 @@ async def test_kubectl_create_adds_the_manuals_gateway_to_an_existing_vpc(cluste
 )
 async def test_helm_warns_of_a_cidr_that_is_not_the_clusters(helm, tmp_path, values, warns):
     """Only the notes of juneau's chart: its objects exist already."""
-    names = ("values.yaml", "templates/NOTES.txt", "templates/_addresses.tpl")
+    names = ("values.yaml", "templates/NOTES.txt", "templates/_addresses.tpl", "templates/_helpers.tpl")
     folder = chart(tmp_path, {name: (DEPLOY / "chart" / name).read_text() for name in names})
     said = await helm("install", "notes", folder, "--dry-run=server", "--set", values)
     assert ("WARNING: the cluster has ClusterIPs at 10.96.0.1, outside serviceCIDR 10.43" in said) == warns

@@ -33,18 +33,29 @@ def each_stored(pattern):
 
 
 @pytest.mark.api  # needs Helm
-@pytest.mark.parametrize("reuses_values", [False, True])
 @each_stored("*-values.yaml")
-def test_the_values_of_a_helm_release_reach_the_manifests(path, reuses_values, tmp_path):
+def test_the_values_of_a_helm_release_reach_the_manifests(path):
     name = path.name.removesuffix("-values.yaml")
-    chart = shutil.copytree(ROOT / "deploy" / name, tmp_path / name)
-    if reuses_values:  # `helm upgrade --reuse-values` ignores the defaults of the new chart
-        shutil.copy(path, chart / "values.yaml")
 
-    done = template(f"--values={path}", chart=chart)
+    done = template(f"--values={path}", chart=ROOT / "deploy" / name)
 
     assert done.returncode == 0, done.stderr
     assert [text for text in RENDERED[name] if text not in done.stdout] == []
+
+
+@pytest.mark.api  # needs Helm
+@each_stored("*-values.yaml")
+def test_reused_defaults_are_refused_by_juneaus_chart_and_taken_by_the_tenants(path, tmp_path):
+    name = path.name.removesuffix("-values.yaml")
+    chart = shutil.copytree(ROOT / "deploy" / name, tmp_path / name)
+    shutil.copy(path, chart / "values.yaml")  # `--reuse-values` ignores the defaults of the new chart
+
+    done = template(chart=chart)
+
+    if name == "chart":
+        assert "use --reset-then-reuse-values" in done.stderr
+    else:
+        assert [text for text in RENDERED[name] if text not in done.stdout] == [], done.stderr
 
 
 @each_stored("profile.toml")

@@ -1,3 +1,8 @@
+{{- /* The version is a key, and not a value, so that a user's copy of an older values.yaml does not replace it. */}}
+{{- if not (hasKey (.Values.defaultsOf | default dict) .Chart.AppVersion) }}
+{{- fail "--reuse-values would keep the defaults of another version of this chart, which may be unsafe (use --reset-then-reuse-values, which keeps only the values that you have set)" }}
+{{- end }}
+
 {{- /* Refusals that the tags of images decide. If a tag tells no version, the preflight's Job asks the image itself. */}}
 {{- $installed := include "juneau.runningImages" . | splitList " " }}
 {{- range dig "spec" "template" "spec" "containers" list (lookup "apps/v1" "DaemonSet" "juneau-system" "juneau-node") }}
