@@ -15,13 +15,13 @@ from juneau.control.controllers.bootstrap import CONTROLLERS, bootstrap
 from juneau.control.controllers.manager import Manager
 from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
+from juneau.model.tenant_trust import Tenancy
 from juneau.node.cni.container_records import Records
 from juneau.services.load import own_services
 from juneau.services.members import claim_of
 from tests.manifests.stored_data import by_name, lost, without_rollback_guards
 
 STORED = Path(__file__).with_name("stored")
-INSTALLATION = Installation([claim_of(service) for service in own_services()])
 
 
 @pytest.fixture(params=sorted(STORED.glob("*/objects.jsonl")), ids=lambda path: path.parent.name)
@@ -32,6 +32,14 @@ def stored(request):
 @pytest.fixture
 def items(stored):
     return [json.loads(line) for line in (stored / "objects.jsonl").read_text().splitlines()]
+
+
+@pytest.fixture
+def installation(items):
+    """The tenancy with which the objects were stored. Only strict tenancy restricts Vpc default."""
+    is_strict = ours(items)["Vpc//default"]["status"].get("restricted", False)
+    tenancy = Tenancy(is_strict, servers=("192.0.2.0/24",))  # see tests/e2e/test_a_new_version.py
+    return Installation([claim_of(service) for service in own_services()], tenancy=tenancy)
 
 
 def ours(items):
@@ -61,13 +69,13 @@ def test_objects_are_read_without_loss(items):
     assert not list(lost(ours(items), ours([written(read(item)) for item in items]), exactly=True))
 
 
-async def test_todays_controllers_change_nothing_of_them(items):
-    store = EmbeddedStore(Admission(INSTALLATION))
+async def test_todays_controllers_change_nothing_of_them(items, installation):
+    store = EmbeddedStore(Admission(installation))
     store._uids.update(item["metadata"]["uid"] for item in items)  # else objects go before their owners come
     for item in items:
         store._add(read(item))  # `create` would give it a new uid, and no status
-    await bootstrap(store, INSTALLATION)
-    manager = Manager(store, CONTROLLERS, INSTALLATION)
+    await bootstrap(store, installation)
+    manager = Manager(store, CONTROLLERS, installation)
     running = asyncio.create_task(manager.run())
     try:
         async with asyncio.timeout(120):
