@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from juneau.control.upgrade_losses import Installed
 from tests.cli.simulated_cluster import core, network, ours
 from tests.control.bare_plane import INSTALL, helm
 from tests.control.bare_plane import plane as plane
@@ -30,7 +29,7 @@ def without_webhooks(plane):
     plane.kubectl("wait", "--for=condition=Established", "crds", "--all")
 
 
-def test_the_job_stops_an_upgrade_of_the_previous_release_until_its_commands_have_run(plane, tmp_path):
+def test_the_job_stops_an_upgrade_to_strict_tenancy_until_its_commands_have_run(plane, tmp_path):
     check_out(tmp_path / "previous")
     rendered = objects("--set=renderHooks=true")
     *rights, job = sorted(
@@ -60,15 +59,10 @@ def test_the_job_stops_an_upgrade_of_the_previous_release_until_its_commands_hav
         ]
         return subprocess.run(command, capture_output=True, text=True, timeout=300)
 
-    def installed():
-        found = plane.kubectl("get", "-n=juneau-system", "deployment/juneau-controller", "-o=json")
-        return Installed.from_controller(json.loads(found.stdout))
-
     done = check()  # nothing is installed, as at Argo CD's first sync
     assert done.returncode == 0, done.stderr
 
-    helm(plane, "install", "juneau", tmp_path / "previous/deploy/chart")
-    assert installed() == Installed(is_strict=False, disconnects_revoked=False)
+    helm(plane, "install", "juneau", tmp_path / "previous/deploy/chart", "--set=tenancy.strict=false")
     without_webhooks(plane)
     create(
         plane,
@@ -93,8 +87,10 @@ def test_the_job_stops_an_upgrade_of_the_previous_release_until_its_commands_hav
     done = check("--allowed-server=192.0.2.53:53")
     assert done.returncode == 0, done.stdout + done.stderr
 
-    helm(plane, *INSTALL, "--no-hooks", "--force-conflicts")
-    assert installed() == Installed(is_strict=True, disconnects_revoked=True)
+    # Once tenancy is strict, a server that is missing from the list is the operator's decision.
+    helm(plane, *INSTALL, "--no-hooks", "--force-conflicts", "--reset-values")
+    done = check()
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_a_refused_uninstall_leaves_a_release_that_can_be_upgraded_and_uninstalled(plane, tmp_path):
