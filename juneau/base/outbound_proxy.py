@@ -149,7 +149,7 @@ class Proxies:
     def choose(self, host: str, port: int, *, is_plain: bool = False) -> Proxy | None:
         """Return the proxy for a connection, or None if it is direct. `is_plain` means HTTP without TLS."""
         # A proxy would take localhost for its own loopback, which may be that of this machine.
-        if any(_covers(each, host, port) for each in ("localhost", *self.exceptions)):
+        if any(no_proxy_covers(each, host, port) for each in ("localhost", *self.exceptions)):
             return None
         return self.http if is_plain else self.https
 
@@ -165,7 +165,7 @@ class Proxies:
         return names
 
 
-def _covers(exception: str, host: str, port: int) -> bool:
+def no_proxy_covers(exception: str, host: str, port: int) -> bool:
     """Return whether an entry of `no_proxy` applies. As in curl, a range applies to no name."""
     with suppress(ValueError):
         return ip_address(host) in ip_network(exception, strict=False)

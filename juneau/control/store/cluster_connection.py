@@ -10,7 +10,6 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Self
-from urllib.request import getproxies
 
 from aiohttp import ClientResponse, ClientSession, ClientSSLError, ClientTimeout, TCPConnector
 from kubernetes.aio import config
@@ -19,6 +18,7 @@ from kubernetes.aio.client import ApiClient, Configuration
 from juneau.control.store.api_requests import JSON, Connection
 from juneau.control.store.dead_connections import MonitoredSockets
 from juneau.control.store.interface import StoreError
+from juneau.control.store.proxy_choice import choose_proxy
 
 _HEARTBEAT: Final = "/livez", {"exclude": "etcd"}
 """The path and query of the heartbeat. It needs no RBAC permission, and API Priority and Fairness does not
@@ -37,16 +37,15 @@ class ClusterConnection(Connection):
         await self._load(configuration)
         configuration.disable_strict_ssl_verification = True  # like kubectl: old clusters need it
         self.where = configuration.host
+        if not configuration.proxy:  # a kubeconfig's `proxy-url` takes precedence
+            _set_proxy(configuration)
         self._client = ApiClient(configuration)
         self._heartbeat_client = ApiClient(configuration)
         sockets = MonitoredSockets()
         for client in (self._client, self._heartbeat_client):
             client.user_agent = "juneau"
             connector = TCPConnector(ssl=self._client.rest_client.ssl_context, socket_factory=sockets.make)
-            # With `trust_env`, aiohttp looks for a proxy and ~/.netrc before each request, in another thread.
-            client.rest_client.pool_manager = ClientSession(
-                connector=connector, trust_env=bool(getproxies()), read_bufsize=_READ_BYTES
-            )
+            client.rest_client.pool_manager = ClientSession(connector=connector, read_bufsize=_READ_BYTES)
         self._guard = asyncio.create_task(sockets.guard(self._beat, self.where), name="heartbeat")
         return self
 
@@ -105,6 +104,20 @@ class ClusterConnection(Connection):
             context.load_verify_locations(configuration.ssl_ca_cert)
         if configuration.cert_file:
             context.load_cert_chain(configuration.cert_file, configuration.key_file)
+
+
+def _set_proxy(configuration: Any) -> None:
+    try:
+        proxy = choose_proxy(configuration.host, os.environ)
+    except ValueError as error:
+        raise StoreError(f"connect to {configuration.host}: {error} (or list it in no_proxy)") from error
+    if proxy is None:
+        return
+
+    # aiohttp's errors quote the proxy's URL, so the password goes into a header.
+    host = f"[{proxy.host}]" if ":" in proxy.host else proxy.host
+    configuration.proxy = f"http://{host}:{proxy.port}"
+    configuration.proxy_headers = {name.decode(): value.decode() for name, value in proxy.headers}
 
 
 async def _call(
