@@ -21,7 +21,9 @@ def objects(domains: Sequence[str], private: Sequence[str]) -> list[dict[str, An
     if private:
         gateway["allowedPrivateCIDRs"] = list(private)
     routes = [{"dst": "0.0.0.0/0", "via": {"type": "natGateway", "natGateway": NAME}}]
-    namespace = {"name": NAME, "labels": {f"{_GROUP}/subnet": NAME}}
+    # Without a Pod Security level, a privileged Pod could leave the Subnet.
+    labels = {f"{_GROUP}/subnet": NAME, "pod-security.kubernetes.io/enforce": "baseline"}
+    namespace = {"name": NAME, "labels": labels}
     return [
         _ours("Vpc", NAME, flowLog="DenialsAndEgress", virtualServices={"dns": dns}),
         _ours("NATGateway", NAME, vpc=NAME, **gateway),

@@ -80,6 +80,7 @@ def test_wrong_paths_and_variables_are_refused(tmp_path, monkeypatch, cwd, paths
 def test_the_manifests_are_valid_for_a_cluster(tmp_path):
     printed = CliRunner().invoke(only("run"), ["run", "--allow", "*.a.test:22", "--print-manifests"]).output
     assert "allowedDomains: ['*.a.test:22']" in printed
+    assert "pod-security.kubernetes.io/enforce: baseline" in printed
     (tmp_path / "f.yaml").write_text(printed)
     done = CliRunner().invoke(only("validate"), ["validate", "--cluster", "-f", str(tmp_path / "f.yaml")])
     assert (done.exit_code, "warning" in done.output) == (0, False), done.output
