@@ -26,7 +26,7 @@ from juneau.cli.manifest_files import (
     read_manifests,
     warn_of_pods_outside_vpcs,
 )
-from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, Strict, tenancy
+from juneau.cli.tenancy_options import AllowedServers, AllowSubnetOverlap, tenancy
 from juneau.cli.terminal_output import USAGE, fail, handled, warn
 
 
@@ -47,7 +47,14 @@ def validate(
     pod_cidr: Annotated[
         str, typer.Option(help="The cluster's Pod CIDR. Default: Subnet default, or 10.244.0.0/16.")
     ] = "",
-    strict: Strict = False,
+    strict: Annotated[
+        bool | None,
+        typer.Option(
+            "--strict-tenancy/--no-strict-tenancy",
+            help="Whether to apply the chart's tenancy.strict. Default: only with --cluster.",
+            show_default=False,
+        ),
+    ] = None,
     servers: AllowedServers = None,
     extra_pod_cidr: ExtraPodCidrs = None,
     overlap: AllowSubnetOverlap = False,
@@ -64,9 +71,11 @@ def validate(
     misspelt kind of juneau or of Kubernetes' common API groups is an error. Of Kubernetes' own rules, only
     those that matter in a lab are checked.
 
-    With --cluster, a missing ConfigMap, Secret or key is only a warning, and there is no warning about what a
-    lab ignores. Two things become errors: a fixed address in Subnet `default`, and two packages of services
-    that want the same virtual address, which is otherwise a warning.
+    With --cluster, the chart's default values apply, so tenancy is strict, and no server is allowed. Give the
+    values in which your cluster differs as options. A missing ConfigMap, Secret or key is only a warning, and
+    there is no warning about what a lab ignores. Two more things become errors: a fixed address in Subnet
+    `default`, and two packages of services that want the same virtual address, which is otherwise a warning.
+    The chart's ValidatingAdmissionPolicies are not evaluated; `kubectl apply --dry-run=server` does that.
 
     Files are YAML or JSON with several objects, also as a List, in UTF-8, or in UTF-16 with a byte order
     mark. Without quotes, `yes` and `off` are booleans, `0644` and `1e3` are numbers, and `=`, `12:30` and
@@ -92,6 +101,8 @@ def validate(
     if not paths:
         fail("validate: no manifests (name a file, a directory, or - for stdin)", USAGE)
 
+    if strict is None:  # the chart's default is strict, and that of a lab is not
+        strict = cluster
     first, *others = service_cidrs(service_cidr, extra_service_cidr)
     pods = cidr("--pod-cidr", pod_cidr) if pod_cidr else None
     found = read_manifests(paths, namespace)

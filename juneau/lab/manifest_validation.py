@@ -14,6 +14,7 @@ from juneau.control.api.manifest import exported_object_cleanup
 from juneau.control.api.manifest.manifest_errors import Manifest, ManifestError, Problem
 from juneau.control.api.manifest.manifest_order import in_creation_order
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
+from juneau.control.api.resources.core import NODE_PROOF, NODE_READY
 from juneau.control.api.resources.lab_emulated_kinds import Workload
 from juneau.control.controllers.bootstrap import initial_objects
 from juneau.lab.kube import built_in_kind_validation
@@ -71,7 +72,7 @@ def check(manifests: Sequence[Manifest], found: Installation, *, in_lab: bool = 
             authors |= {(pod.where, str(pod.resource)): str(resource) for pod in pods}
             warnings += map(manifest.problem, built_in_kind_validation.limits(resource) if in_lab else ())
     try:
-        warnings += admission.check(_with_subnets(written, found), found, _existing(found))
+        warnings += admission.check(_with_subnets(written, found), found, _existing(found, written))
     except ManifestError as error:
         problems += error.problems
     if not problems:
@@ -111,10 +112,18 @@ def _by_workload(problems: Sequence[Problem], authors: Mapping[tuple[str, str], 
     return list(dict.fromkeys(p._replace(what=authors.get((p.where, p.what), p.what)) for p in problems))
 
 
-def _existing(found: Installation) -> Objects:
+def _existing(found: Installation, manifests: Sequence[Manifest]) -> Objects:
+    """Return the objects that exist without being in the manifests."""
     objects = Objects()
     for resource in initial_objects(found):
         objects.put(resource)
+
+    # Only the cluster knows its nodes, so assume that juneau runs on each that a Pod names.
+    pods = (m.resource for m in manifests if isinstance(m.resource, res.Pod))
+    for pod in pods:
+        if pod.spec.node_name and found.restricts_placement:
+            node = res.Node(metadata=res.ObjectMeta(name=pod.spec.node_name, labels={NODE_READY: "true"}))
+            objects.put(node.with_metadata(annotations={NODE_PROOF: node.expected_proof}))
     return objects
 
 
@@ -130,7 +139,7 @@ def _dry_run(
     This finds what shows only after mutation and allocation, such as a taken ClusterIP, and missing
     references.
     """
-    objects = _existing(found)
+    objects = _existing(found, manifests)
     admit = LabAdmission(found)
     api_server = admit.complete(objects, api_service(str(NODE_ADDRESS))[0], None)
     objects.put(api_server)

@@ -6,11 +6,15 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
+from juneau.lab import manifest_validation
+from juneau.model.tenant_trust import Tenancy
 from tests.manifests.manifest_text import endpoint, pod, service, subnet, vpc
 from tests.manifests.workload_text import manifest, pod_spec, workload
 
@@ -192,6 +196,47 @@ def test_rules_of_a_cluster(validate: Validate):
     ranges = ("--service-cidr", "10.43.0.0/16")
     assert validate(fixed("a"), *ranges)[0] == 2
     assert validate(fixed("a"), *ranges, "--extra-service-cidr", "10.96.0.0/24") == (0, [])
+
+
+def test_a_cluster_has_the_default_values_of_the_chart(validate: Validate, monkeypatch: pytest.MonkeyPatch):
+    check = Mock(return_value=[])
+    monkeypatch.setattr(manifest_validation, "check", check)
+    validate(vpc("a"), "--cluster")
+    _, assumed = check.call_args.args
+
+    values = yaml.safe_load((Path(__file__).parents[2] / "deploy/chart/values.yaml").read_text())
+    tenancy = values["tenancy"]
+    assert assumed.tenancy == Tenancy(
+        tenancy["strict"], tuple(tenancy["allowedServers"]), tenancy["allowSubnetOverlap"]
+    )
+    assert [*map(str, assumed.service_cidrs)] == [values["serviceCIDR"], *values["extraServiceCIDRs"]]
+    assert [*map(str, assumed.pod_cidrs)] == [values["podCIDR"], *values["extraPodCIDRs"]]
+    assert (str(assumed.caller_pool), assumed.domain) == (values["callerPool"], values["clusterDomain"])
+
+
+@pytest.mark.parametrize(
+    ("text", "cause", "remedy"),
+    [
+        (pod("p", "blue"), "Namespace default may not use Vpc blue", "--no-strict-tenancy"),
+        (
+            vpc("a", "{virtualServices: {dns: {upstreams: [192.0.2.53]}}}"),
+            "not in the operator's list",
+            "--allowed-server=192.0.2.53",
+        ),
+        (subnet("b", "blue", "10.244.1.0/24"), "overlaps", "--allow-subnet-overlap"),
+    ],
+)
+def test_only_a_cluster_is_strict_by_default(validate: Validate, text: str, cause: str, remedy: str):
+    status, lines = validate(text, "--cluster")
+    assert (status, cause in lines[0]) == (2, True), lines
+    assert validate(text, "--cluster", remedy)[0] == 0
+    assert validate(text)[0] == 0
+
+
+def test_a_pod_for_a_cluster_may_name_its_node(validate: Validate):
+    on_node = manifest("Pod", "p", spec=pod_spec(spec={"nodeName": "node-7"}))
+    status, lines = validate(f"{IN_BLUE}---\n{on_node}", "--cluster")
+    assert status == 0, lines
 
 
 def test_a_cluster_refuses_packages_with_one_offset(validate: Validate, monkeypatch: pytest.MonkeyPatch):
