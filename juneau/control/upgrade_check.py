@@ -29,11 +29,12 @@ async def check(
     async with ApiStore(connection, lean=True) as store:
         path = f"{paths.version('apps/v1')}/namespaces/{namespace}/deployments/juneau-controller"
         try:
-            installed = upgrade_losses.Installed.from_controller(await connection.request("GET", path))
+            controller = await connection.request("GET", path)
         except NotFound:  # Argo CD runs the hooks of an upgrade before the first installation too
             return ""
-        if installed.disconnects_revoked and (installed.is_strict or not wanted.strict):
-            return ""  # no rule becomes stricter
+        # Under strict tenancy, only the operator can take a server off the list, and that is a revocation.
+        if upgrade_losses.is_strict(controller) or not wanted.strict:
+            return ""
         for kind in upgrade_losses.KINDS:
             for resource in (await store.list(kind)).items:
                 objects.put(resource)
@@ -41,7 +42,7 @@ async def check(
     # Third-party packages read their settings in other processes, so repeat until all have answered.
     while True:
         with collect_questions() as questions:
-            losses = upgrade_losses.find_losses(objects, installed, wanted, services)
+            losses = upgrade_losses.find_losses(objects, wanted, services)
         if not any(question.is_open for question in questions):
             return upgrade_losses.describe(objects, losses, wanted) if any(losses) else ""
         await asyncio.sleep(_POLL_S)

@@ -1,8 +1,8 @@
-"""Finds what an upgrade would take from running workloads, and writes the commands that prevent it.
+"""Finds what a switch to strict tenancy would take from running workloads, and writes the commands that
+prevent it.
 
-An upgrade takes something away if it turns on strict tenancy, or if it is the first to disconnect the Pods of
-a namespace that may not use their Subnet. The rules are those of admission and of the nodes. What the
-installation refuses already is no loss, so a revoked tenant does not stop later upgrades.
+The verdicts come from the functions that nodes and controllers call, once without strict tenancy and once
+with it. What the installation refuses already is no loss, so a revoked tenant does not stop the switch.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import Any, Final, NamedTuple
 from juneau.control.api.admission import tenancy as rules
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import printable
-from juneau.control.api.resources import GROUP, Namespace, NATGateway, Pod, Service, Subnet, Vpc
-from juneau.control.api.resources.core import REVOKED, SYSTEM_NAMESPACE
+from juneau.control.api.resources import GROUP, Namespace, NATGateway, Pod, Service, Subnet, Vpc, VpcEndpoint
+from juneau.control.api.resources.core import SYSTEM_NAMESPACE
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
 from juneau.model.settings_questions import NoVerdict
-from juneau.model.tenant_trust import Tenancy
+from juneau.model.tenant_trust import TRUSTING, Tenancy
 from juneau.model.virtual_service_settings import InvalidSettings, read
 
-KINDS: Final = (Namespace, Vpc, Subnet, NATGateway, Service, Pod)
+KINDS: Final = (Namespace, Vpc, Subnet, NATGateway, VpcEndpoint, Service, Pod)
 """The kinds that `find_losses` reads."""
 ACCEPTED: Final = f"upgrade.{GROUP}/accepted-losses"
 """The annotation of the Namespace juneau-system that lists, as namespace/NAME and vpc/NAME, whose losses do
@@ -34,26 +34,9 @@ _MAX_NAMED: Final = 5
 _MAX_SELECTOR_VALUES: Final = 100
 
 
-class Installed(NamedTuple):
-    """What the running installation enforces."""
-
-    is_strict: bool
-    disconnects_revoked: bool
-
-    @classmethod
-    def from_controller(cls, deployment: Mapping[str, Any]) -> Installed:
-        """Read that from the JSON of the Deployment juneau-controller."""
-        containers = deployment["spec"]["template"]["spec"]["containers"]
-        flags = {argument.partition("=")[0] for each in containers for argument in each.get("args", ())}
-        # An image's version may be unknown. The releases that disconnect revoked Pods pass this second flag.
-        return cls("--strict-tenancy" in flags, "--worker-memory" in flags)
-
-
 class LostAccess(NamedTuple):
     user: Pod | Service
-    networks: list[Vpc | Subnet]
-    """Those that would not admit the user's namespace."""
-    is_excluded_already: bool
+    vpc: str
 
 
 class LostServer(NamedTuple):
@@ -68,22 +51,24 @@ class Losses(NamedTuple):
     servers: list[LostServer]
 
 
-def find_losses(
-    objects: Objects, installed: Installed, wanted: Tenancy, services: Sequence[InstalledService]
-) -> Losses:
-    """Return what would stop working with the tenancy `wanted`, except what the operator has accepted."""
+def is_strict(controller: Mapping[str, Any]) -> bool:
+    """Return whether the installed tenancy is strict. `controller` is the Deployment juneau-controller."""
+    containers = controller["spec"]["template"]["spec"]["containers"]
+    return any("--strict-tenancy" in container.get("args", ()) for container in containers)
+
+
+def find_losses(objects: Objects, wanted: Tenancy, services: Sequence[InstalledService]) -> Losses:
+    """Return what works without strict tenancy and not with `wanted`, unless the operator has accepted it."""
     accepted = _accepted(objects)
     access = [
         loss
-        for loss in _lost_access(objects, installed, wanted)
+        for loss in (*_lost_pods(objects, wanted), *_lost_services(objects, wanted))
         if f"namespace/{loss.user.namespace}" not in accepted
     ]
-    # Under strict tenancy, only the operator can take a server off the list, and that is a revocation.
-    turns_strict = wanted.strict and not installed.is_strict
     servers = [
         loss
         for vpc in objects.all(Vpc)
-        if turns_strict and f"vpc/{vpc.name}" not in accepted
+        if f"vpc/{vpc.name}" not in accepted
         for loss in _lost_servers(objects, vpc, wanted, services)
     ]
     return Losses(access, servers)
@@ -94,48 +79,31 @@ def _accepted(objects: Objects) -> set[str]:
     return set(system.metadata.annotations.get(ACCEPTED, "").replace(",", " ").split()) if system else set()
 
 
-def _lost_access(objects: Objects, installed: Installed, wanted: Tenancy) -> Iterator[LostAccess]:
-    before = Tenancy(installed.is_strict)
-    users: list[Pod | Service] = [*objects.all(Pod), *objects.all(Service)]
-    for user in users:
-        namespace = rules.namespace_of(objects, user)
-        if user.is_deleted or namespace.subnet == REVOKED:
+def _lost_pods(objects: Objects, wanted: Tenancy) -> Iterator[LostAccess]:
+    for pod in objects.all(Pod):
+        subnet = objects.get(Subnet, pod.subnet)
+        # juneau does not connect a Pod of the cluster network, so it cannot disconnect one.
+        if subnet is None or pod.is_in_cluster_network or pod.is_deleted or pod.has_ended:
             continue
-        networks = list(_refusing_networks(objects, user, namespace, wanted))
-        if not networks:
-            continue
-        was_refused = any(_refusing_networks(objects, user, namespace, before))
-        if not was_refused or (isinstance(user, Pod) and not installed.disconnects_revoked):
-            yield LostAccess(user, networks, was_refused)
+        namespace = rules.namespace_of(objects, pod)
+        refused_now = rules.check_subnet_access(objects, namespace, subnet.name, TRUSTING)
+        if not refused_now and rules.check_subnet_access(objects, namespace, subnet.name, wanted):
+            yield LostAccess(pod, subnet.spec.vpc)
 
 
-def _refusing_networks(
-    objects: Objects, user: Pod | Service, namespace: Namespace, tenancy: Tenancy
-) -> Iterator[Vpc | Subnet]:
-    """Yield the user's Vpc and Subnet if they do not admit its namespace. What is in the cluster network
-    keeps running in any case.
+def _lost_services(objects: Objects, wanted: Tenancy) -> Iterator[LostAccess]:
+    """Yield the Services that nodes would stop serving, to their own Vpc and through VpcEndpoints.
+
+    Their backends need no check. Those are in the Service's Vpc, and strict tenancy closes only whole Vpcs.
     """
-    subnet = None
-    if isinstance(user, Service):
-        vpc = objects.get(Vpc, user.vpc)
-    elif user.has_ended or user.is_in_cluster_network:
-        return
-    else:
-        subnet = objects.get(Subnet, user.subnet)
-        vpc = objects.get(Vpc, subnet.spec.vpc) if subnet else None
-    if vpc is None or vpc.name == DEFAULT_VPC:
-        return
-    for network in (vpc, subnet):
-        if network and not _admits(objects, network, namespace, tenancy):
-            yield network
-
-
-def _admits(objects: Objects, network: Vpc | Subnet, namespace: Namespace, tenancy: Tenancy) -> bool:
-    """Return whether a Vpc admits the namespace, or whether a Subnet does so apart from its Vpc."""
-    if isinstance(network, Vpc):
-        return rules.check_vpc_access(objects, namespace, network.name, tenancy) is None
-    selector = network.spec.allowed_namespaces
-    return selector is None or selector.matches(namespace.labels)
+    for service in objects.all(Service):
+        # kube-proxy goes on serving the cluster network. Only clients in other Vpcs depend on juneau.
+        is_exposed = service.shared or objects.referring(VpcEndpoint, service)
+        if service.is_deleted or (service.vpc == DEFAULT_VPC and not is_exposed):
+            continue
+        refused_now = rules.check_service_access(objects, service, TRUSTING)
+        if not refused_now and rules.check_service_access(objects, service, wanted):
+            yield LostAccess(service, service.vpc)
 
 
 def _lost_servers(
@@ -185,13 +153,26 @@ def _refused_servers(
 def describe(objects: Objects, losses: Losses, wanted: Tenancy) -> str:
     """Return the text for the operator. Each indented line that starts with `kubectl` can be pasted."""
     lines = []
-    if losses.access:
-        lines += ["These objects would lose their network:", *_describe_access(losses.access), ""]
+    in_vpcs = [loss for loss in losses.access if loss.vpc != DEFAULT_VPC]
+    if in_vpcs:
+        lines += ["These objects would lose their network:", *_describe_access(in_vpcs), ""]
         lines += [
             "To keep them, check that each namespace belongs there, and run these commands. They admit, by"
             " name, the namespaces above and those that have access anyway. Write the same into your"
             " manifests, and add later namespaces to it.",
-            *_access_commands(objects, losses.access, wanted),
+            *_access_commands(objects, in_vpcs, wanted),
+            "",
+        ]
+    # Vpc default takes no selector, so no command can admit a namespace to it.
+    in_cluster_network = [loss for loss in losses.access if loss.vpc == DEFAULT_VPC]
+    if in_cluster_network:
+        lines += [
+            "These Services are in the cluster network, although their namespace names a Subnet. They would"
+            " no longer be reachable through VpcEndpoints, or as shared Services:",
+            *_describe_access(in_cluster_network),
+            "",
+            "To keep them, create them and their Pods again in a namespace without the label"
+            f" {GROUP}/subnet, or in their namespace's Vpc, which must then be a provider.",
             "",
         ]
     if losses.servers:
@@ -215,18 +196,15 @@ def describe(objects: Objects, losses: Losses, wanted: Tenancy) -> str:
     lines += [
         "To accept a loss instead, leave only its namespace or Vpc in this command, and upgrade again:",
         f"  # kubectl annotate --overwrite namespace {SYSTEM_NAMESPACE} {annotation}",
+        "If all namespaces belong to one trusted team, you may also set tenancy.strict=false.",
     ]
-    if wanted.strict:
-        lines.append("If all namespaces belong to one trusted team, you may also set tenancy.strict=false.")
     return "\n".join(map(printable, lines))
 
 
 def _describe_access(losses: Sequence[LostAccess]) -> Iterator[str]:
     users_by_cause: dict[str, list[str]] = {}
-    for user, networks, is_excluded_already in losses:
-        cause = f"Namespace {user.namespace} may not use {' and '.join(map(str, networks))}"
-        if is_excluded_already:
-            cause += ", which has excluded it already, perhaps on purpose"
+    for user, vpc in losses:
+        cause = f"Namespace {user.namespace} may not use Vpc {vpc}"
         users_by_cause.setdefault(cause, []).append(f"{user.kind} {user.name}")
     for cause, users in sorted(users_by_cause.items()):
         more = f" and {len(users) - _MAX_NAMED} more" if len(users) > _MAX_NAMED else ""
@@ -234,29 +212,30 @@ def _describe_access(losses: Sequence[LostAccess]) -> Iterator[str]:
 
 
 def _access_commands(objects: Objects, losses: Sequence[LostAccess], wanted: Tenancy) -> Iterator[str]:
-    """Yield a command for each Vpc and Subnet, which replaces its selector.
+    """Yield a command for each Vpc, which gives it a selector.
 
     A label on the namespace would be shorter, but would move its other new Pods out of the cluster network.
     """
-    needed: dict[tuple[str, str], set[str]] = {}
-    for loss in losses:
-        for network in loss.networks:
-            key = network.plural, network.name
-            if key not in needed:
-                namespaces = objects.all(Namespace)
-                needed[key] = {each.name for each in namespaces if _admits(objects, network, each, wanted)}
-            needed[key].add(loss.user.namespace)
+    needed: dict[str, set[str]] = {}
+    for user, vpc in losses:
+        if vpc not in needed:
+            needed[vpc] = {
+                namespace.name
+                for namespace in objects.all(Namespace)
+                if rules.check_vpc_access(objects, namespace, vpc, wanted) is None
+            }
+        needed[vpc].add(user.namespace)
 
-    for (plural, name), names in sorted(needed.items()):
+    for vpc, names in sorted(needed.items()):
         selector: dict[str, Any]
         if len(names) <= _MAX_SELECTOR_VALUES:
             selector = {"matchExpressions": [{"key": NAME_LABEL, "operator": "In", "values": sorted(names)}]}
         else:
-            label = f"{plural}.upgrade.{GROUP}/{name[:63].rstrip('-.')}"
+            label = f"vpcs.upgrade.{GROUP}/{vpc[:63].rstrip('-.')}"
             yield f"  kubectl label namespaces {' '.join(sorted(names))} {label}=allowed"
             selector = {"matchLabels": {label: "allowed"}}
         patch = json.dumps([{"op": "add", "path": "/spec/allowedNamespaces", "value": selector}])
-        yield f"  kubectl patch {plural}.{GROUP} {name} --type=json -p {shlex.quote(patch)}"
+        yield f"  kubectl patch vpcs.{GROUP} {vpc} --type=json -p {shlex.quote(patch)}"
 
 
 def _can_be_listed(entry: str) -> bool:

@@ -9,7 +9,7 @@ from juneau.control import upgrade_losses
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.parsing import read
-from juneau.control.upgrade_losses import ACCEPTED, Installed
+from juneau.control.upgrade_losses import ACCEPTED
 from juneau.model.addressing import InstalledService
 from juneau.model.settings_questions import NoVerdict
 from juneau.model.tenant_trust import Tenancy
@@ -18,8 +18,6 @@ from juneau.services.dns.settings import DnsSettings
 from tests.cli.simulated_cluster import core, network, ours, pod, service
 
 STRICT = Tenancy(strict=True)
-EARLIER = Installed(is_strict=False, disconnects_revoked=False)
-TRUSTING = Installed(is_strict=False, disconnects_revoked=True)
 SERVICES = (InstalledService("dns", 2, settings=DnsSettings),)
 BLUE = network("blue", "10.80.0.0/24")
 GOLD_ONLY = {"matchLabels": {"tier": "gold"}}
@@ -33,11 +31,11 @@ def accepting(text):
     return core("Namespace", "juneau-system", annotations={ACCEPTED: text})
 
 
-def report(*items, installed=EARLIER, wanted=STRICT, services=SERVICES):
+def report(*items, wanted=STRICT, services=SERVICES):
     objects = Objects()
     for item in items:
         objects.put(read(res.BY_KIND[item["kind"]], item))
-    losses = upgrade_losses.find_losses(objects, installed, wanted, services)
+    losses = upgrade_losses.find_losses(objects, wanted, services)
     return upgrade_losses.describe(objects, losses, wanted) if any(losses) else ""
 
 
@@ -53,18 +51,16 @@ def by_name(*names):
     }
 
 
-@pytest.mark.parametrize("installed", [EARLIER, TRUSTING])
-def test_the_command_admits_the_users_and_the_labelled_namespaces_and_no_other(installed):
+def test_the_command_admits_the_users_and_the_labelled_namespaces_and_no_other():
     rest = namespace("a"), namespace("b"), namespace("own", "blue"), namespace("idle")
     users = pod("a/web", "blue"), pod("own/web", "blue"), pod("idle/plain"), service("b/db", "blue")
-    text = report(*BLUE, *rest, *users, installed=installed)
+    text = report(*BLUE, *rest, *users)
     assert "Namespace a may not use Vpc blue: Pod web\n" in text
     assert "Namespace b may not use Vpc blue: Service db\n" in text
     assert selectors(text) == {("vpcs", "blue"): by_name("a", "b", "own")}
 
     patched = network("blue", "10.80.0.0/24", allowedNamespaces=by_name("a", "b", "own"))
-    assert report(*patched, *rest, *users, installed=installed) == ""
-    assert report(*BLUE, *rest, *users, installed=installed, wanted=Tenancy()) == ""
+    assert report(*patched, *rest, *users) == ""
 
 
 def test_more_namespaces_than_a_selector_can_name_get_a_label():
@@ -89,19 +85,26 @@ def test_what_loses_nothing_or_is_meant_to_does_not_stop_the_upgrade(items):
     assert report(*BLUE, *items) == ""
 
 
-@pytest.mark.parametrize("wanted", [STRICT, Tenancy()])
-def test_a_pod_that_a_selector_excludes_stops_only_the_upgrade_that_disconnects_it(wanted):
-    items = (
-        ours("Vpc", "blue", allowedNamespaces={}),
-        ours("Subnet", "blue", vpc="blue", cidr="10.80.0.0/24", allowedNamespaces=GOLD_ONLY),
-        core("Namespace", "gold", labels={"tier": "gold"}),
-        namespace("a"),
-        pod("a/web", "blue"),
-    )
-    text = report(*items, wanted=wanted)
-    assert "may not use Subnet blue, which has excluded it already" in text
-    assert selectors(text) == {("subnets", "blue"): by_name("a", "gold")}
-    assert report(*items, installed=TRUSTING, wanted=wanted) == ""
+def test_a_pod_that_a_selector_excludes_is_disconnected_already():
+    closed = ours("Subnet", "blue", vpc="blue", cidr="10.80.0.0/24", allowedNamespaces=GOLD_ONLY)
+    assert report(ours("Vpc", "blue"), closed, namespace("a"), pod("a/web", "blue")) == ""
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        (service("a/api", notes={"shared-service": "true"}),),
+        (service("a/api"), ours("VpcEndpoint", "api", vpc="blue", service={"namespace": "a", "name": "api"})),
+    ],
+    ids=["shared", "behind an endpoint"],
+)
+def test_a_service_that_is_older_than_its_namespaces_label_stops_the_upgrade_if_vpcs_call_it(items):
+    text = report(*BLUE, namespace("a", "blue"), *items)
+    assert "Namespace a may not use Vpc default: Service api\n" in text
+    assert selectors(text) == {}  # admission refuses one in Vpc default
+
+    assert report(*BLUE, namespace("a"), *items) == ""
+    assert report(*BLUE, namespace("a", "blue"), *items, accepting("namespace/a")) == ""
 
 
 def test_the_printed_servers_are_exactly_those_in_use():
@@ -124,7 +127,6 @@ def test_the_printed_servers_are_exactly_those_in_use():
 
     assert report(*items, wanted=Tenancy(True, tuple(servers))) == ""
     assert report(*items, accepting("vpc/blue")) == ""
-    assert report(*items, installed=Installed(is_strict=True, disconnects_revoked=False)) == ""
 
 
 def test_settings_that_a_package_cannot_check_stop_the_upgrade_until_the_operator_accepts_that():

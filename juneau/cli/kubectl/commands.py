@@ -29,8 +29,8 @@ from juneau.cli.kubectl import (
     pod_checks,
     preflight_events,
     system_pod_checks,
-    upgrade_effects,
     virtual_service_checks,
+    workload_admission,
 )
 from juneau.cli.kubectl import describe as object_report
 from juneau.cli.kubectl.cluster_client import SYSTEM, Cluster, ClusterError, Forbidden, call_in_parallel
@@ -201,7 +201,8 @@ def audit(
     """Look for problems in all objects of the cluster.
 
     Also for addresses that IPAM has leaked or allocated twice, and for settings of Cilium that break juneau.
-    Then it compares what each node has applied with these objects. It queries no DNS server.
+    Then it compares what each node has applied with these objects. It queries no DNS server. It submits the
+    Pod templates of workloads in Subnets as a dry run, which creates nothing.
     """
     cluster: Cluster = context.obj
     if nodes and no_nodes:
@@ -239,7 +240,7 @@ def audit(
     facts += api_server_backends.reachability_notes(cluster, cluster.objects.all(Service))
     facts += object_report.almost_full_warnings(cluster)
     facts += encryption_warning.unencrypted_overlay_warnings(cluster, encryption.required_on)
-    facts += upgrade_effects.workload_and_upgrade_facts(cluster)
+    facts += workload_admission.workload_facts(cluster)
     print_report(facts, findings, output)
 
 
