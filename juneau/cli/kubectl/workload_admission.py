@@ -18,9 +18,9 @@ from juneau.control.api.admission.subnet_key_mistakes import check_new_pod
 from juneau.control.api.admission.tenancy import namespace_of
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.mutation.namespace_decision import is_revoked
 from juneau.control.api.mutation.pod_subnet_and_dns import with_subnet
 from juneau.control.api.resources import ANNOTATION, Pod
-from juneau.control.api.resources.core import REVOKED
 from juneau.control.store.interface import StoreError
 from juneau.control.store.parsing import read
 from juneau.control.upgrade_losses import is_strict
@@ -98,7 +98,7 @@ def _next_pods(objects: Objects, workloads: Mapping[str, dict[str, Any]]) -> Ite
         except StoreError:  # a template that is no valid Pod must not end the audit
             continue
         namespace = namespace_of(objects, written)
-        if namespace.subnet == REVOKED:  # the operator has meant that
+        if is_revoked(objects, namespace):  # the operator has meant that
             continue
         pod = with_subnet(objects, written)
         names_subnet = bool(written.metadata.annotation("subnet")) or any(check_new_pod(written, pod))
