@@ -98,10 +98,6 @@ class Config:
     def of_vpc(self, kind, vpc):
         return [each for each in self.all(kind) if each.vpc == vpc]
 
-    def never_on(self, node):
-        """Return the Grade of what a rule forbids that the node's release may not know yet."""
-        return Grade.MAY if self.get("Previous", node) else Grade.NEVER
-
     def changed(self, kind, name, value):
         """Return a copy with this object, or without it if `value` is None."""
         objects = self.kinds.get(kind, {}) | {name: value}

@@ -44,7 +44,7 @@ def is_connected(config, place):
     pod = config.get("Pod", place)
     if pod is None or allows_namespace(config, pod.vpc, pod.namespace):
         return Grade.MUST
-    return config.never_on(pod.node)
+    return Grade.NEVER
 
 
 def is_served(config, service):
