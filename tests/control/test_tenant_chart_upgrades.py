@@ -117,9 +117,13 @@ async def revoke_by_label(operator):
     assert "Tenant ada is revoked" in await operator.run(f"{UPGRADE} --set quota.pods=110")
     await operator.expect_for_new_pod("ada", "is Revoked")
 
-    restore = guide("restore").strip()
-    if operator.helm_version == 4:
-        restore += " --force-conflicts"
+    force = " --force-conflicts" if operator.helm_version == 4 else ""
+    for slip in "revoked", "adaa":
+        await operator.run(f"kubectl label namespace ada juneau.loutres.me/subnet={slip} --overwrite")
+        assert "Tenant ada is revoked" in await operator.run(UPGRADE + force)
+        await operator.expect_for_new_pod("ada", "is Revoked")
+
+    restore = guide("restore").strip() + force
     assert "has its access back" in await operator.run(restore)
     await operator.expect_for_new_pod("ada", "in ada.")
 
