@@ -3,9 +3,9 @@
 A server may keep what its clients store, and a cache may grow up to its limit. So growth is a finding only
 if it cannot be stored data, and if it continues beyond the usual limits.
 
-A container must still gain an item with each client after 1,030 clients and 650 virtual seconds. Its items
-are no stored data if they hold a socket, a stream, a task or the like, or if no client has sent a whole
-message. Other growth is only listed in the report.
+After 1,030 clients and 650 virtual seconds, a container must hold an item for each of them, and must still
+gain one with each further client. Its items are no stored data if they hold a socket, a stream, a task or the
+like, or if no client has sent a whole message. Other growth is only listed in the report.
 """
 
 from __future__ import annotations
@@ -122,7 +122,8 @@ class AccumulationJudge:
             return
 
         outcome = self._run(_GrowthRun, _Plan(steps, self.files, MANY_CLIENTS))
-        still_growing = {growth.name for growth in outcome.growing}
+        # A container that the server sweeps now and then also grows between two sweeps, but it stays small.
+        still_growing = {growth.name for growth in outcome.growing if growth.size >= MANY_CLIENTS}
         for name in untried:
             self._is_unlimited[name] = None if outcome.cpu_s > _MANY_CLIENTS_S else name in still_growing
 

@@ -33,6 +33,7 @@ class Growth(NamedTuple):
     name: str
     holds_connections: bool
     """Whether it has gained an object of a class in `OF_A_CONNECTION` with each client."""
+    size: int
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
@@ -148,6 +149,6 @@ class GrowthWatch:
             if size_of(container) >= size + clients
         ]
         return [
-            Growth(name, count_connections(container) >= self._clients)
-            for name, container, _ in self._candidates
+            Growth(name, count_connections(container) >= self._clients, size)
+            for name, container, size in self._candidates
         ]

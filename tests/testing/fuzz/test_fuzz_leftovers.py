@@ -209,6 +209,13 @@ async def keeps_the_latest_writers(reader, writer):
     del KEPT[:-20]
 
 
+async def sweeps_writers(reader, writer):
+    """With 14, no sweep falls among clients 31 to 36, at which the fuzzer measures the growth."""
+    if len(KEPT) >= 14:
+        KEPT.clear()
+    await keeps_writers(reader, writer)
+
+
 async def stores_lines(reader, writer):
     await answer(reader, writer, lambda line: KEPT.append(line) or line)
 
@@ -230,7 +237,7 @@ def test_a_record_of_each_client_that_has_sent_nothing_is_a_leak(tmp_path):
     assert finding.id.endswith(".states")
 
 
-@pytest.mark.parametrize("server", [removes_writers, keeps_the_latest_writers])
+@pytest.mark.parametrize("server", [removes_writers, keeps_the_latest_writers, sweeps_writers])
 def test_a_container_with_a_limit_is_no_leak(server):
     replay(server, tcp=PORT, session=LINES, counts_objects=True, strict=True)
 
