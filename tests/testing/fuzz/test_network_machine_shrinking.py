@@ -1,5 +1,6 @@
 """How the `TestCase` of a `NetworkMachine` shrinks a failing example."""
 
+import enum
 import itertools
 
 import hypothesis
@@ -104,6 +105,57 @@ def test_bundles_preconditions_invariants_and_notes_are_kept_and_the_lines_can_b
     with pytest.raises(AssertionError):
         exec("\n".join(lines), names)
     names["state"].teardown()
+
+
+class Command(enum.Enum):
+    GET = 1
+    PUT = 2
+
+
+class Key:
+    """All keys have the same `repr`, which is no Python code."""
+
+    def __init__(self, number):
+        self.number = number
+
+    def __eq__(self, other):
+        return self.number == other.number
+
+    def __repr__(self):
+        return "<Key>"
+
+
+def test_members_of_an_enum_and_objects_are_simplified_and_printed_as_code():
+    class Machine(Base):
+        faults = ()
+
+        @rule(command=st.sampled_from(Command), key=st.builds(Key, st.integers(0, 1_000)))
+        def send(self, command, key):
+            assert command is Command.GET or key.number < 10
+
+    _, steps = smallest_failure(Machine, derandomize=True)
+    assert steps == ["send(command=Command.PUT, key=Key(10))"]
+
+
+def test_a_filtered_bundle_gives_no_value_that_its_filter_refuses():
+    class Machine(Base):
+        faults = ()
+        numbers = Bundle("numbers")
+
+        @initialize(target=numbers, number=st.integers(0, 9))
+        def add(self, number):
+            return number
+
+        @rule()
+        def idle(self):
+            pass
+
+        @rule(number=numbers.filter(lambda number: number >= 5))
+        def use(self, number):
+            raise KeyError
+
+    _, steps = smallest_failure(Machine, stateful_step_count=3, derandomize=True)
+    assert steps[0] == "add(number=5)"
 
 
 def test_a_value_that_depends_on_the_state_is_not_used_in_another_state():

@@ -24,7 +24,9 @@ from typing import Any, Final, NamedTuple
 import hypothesis
 from hypothesis import HealthCheck, Phase, stateful
 from hypothesis import strategies as st
+from hypothesis.control import current_build_context
 from hypothesis.errors import HypothesisException, NoSuchExample
+from hypothesis.vendor.pretty import RepresentationPrinter
 
 from juneau.testing.fuzz.async_rules.reports import Interrupted, identity_of
 from juneau.testing.fuzz.options import steps_of
@@ -45,12 +47,30 @@ class _Made(NamedTuple):
     """The value's index among those that the step has returned."""
 
 
+class _Drawn(NamedTuple):
+    """A value of a strategy. Two are the same if both fields are equal, because `0 == False`, and because
+    different objects may be printed alike.
+    """
+
+    code: str
+    value: Any
+
+
+def _keep(value: Any) -> _Drawn:
+    """Copy and print a value. Call this in the example that has drawn it, because only there does Hypothesis
+    know the call that has built an object.
+    """
+    printer = RepresentationPrinter(context=current_build_context())
+    printer.pretty(value)
+    return _Drawn(printer.getvalue(), copy.deepcopy(value))  # the rule may change it
+
+
 @dataclass(frozen=True)
 class Step:
     """A call of a rule, of an `initialize` method, or of a fault's method."""
 
     name: str
-    arguments: Mapping[str, Any]
+    arguments: Mapping[str, _Drawn | _Made]
     strategies: Mapping[str, Any]
     rule: Any = None
     """Hypothesis' record of the method, or None for a fault."""
@@ -62,11 +82,18 @@ class Step:
 
     def as_call(self, variables: Mapping[_Made, str]) -> str:
         shown = [
-            f"{key}={variables[value] if isinstance(value, _Made) else repr(value)}"
-            for key, value in sorted(self.arguments.items())
-            if not (self.rule is None and value is None)
+            f"{key}={variables[each] if isinstance(each, _Made) else each.code}"
+            for key, each in sorted(self.arguments.items())
+            if not (self.rule is None and isinstance(each, _Drawn) and each.value is None)
         ]
         return f"state.{self.name}({', '.join(shown)})"
+
+    def values(self, in_bundles: Mapping[_Made, Any]) -> dict[str, Any]:
+        """Return the keyword arguments for a call."""
+        return {
+            key: in_bundles[each] if isinstance(each, _Made) else copy.deepcopy(each.value)
+            for key, each in self.arguments.items()
+        }
 
 
 @dataclass
@@ -94,7 +121,7 @@ def begin_example() -> None:
 
 
 def record_fault(name: str, arguments: Mapping[str, Any], strategies: Mapping[str, Any]) -> Step:
-    step = Step(name, arguments, strategies)
+    step = Step(name, {key: _keep(value) for key, value in arguments.items()}, strategies)
     if (recording := _RECORDING.get()) is not None:
         recording.steps.append(step)
     return step
@@ -108,24 +135,28 @@ def run_recorded(kind: type, method: Any, arguments: Mapping[str, Any], run: Cal
         return run()
 
     rule = next(each for each in steps_of(kind).values() if getattr(each.function, "on_host", None) is method)
-    recorded = {}
+    recorded: dict[str, _Drawn | _Made] = {}
     for key, value in arguments.items():
         strategy = rule.arguments[key]
         if isinstance(strategy, stateful.Bundle):
             held = reversed(recording.values.items())
-            recorded[key] = next(
-                made for made, each in held if each is value and made.bundle == strategy.name
-            )
-            if strategy.consume:
-                del recording.values[recorded[key]]
+            made = next(made for made, each in held if each is value and made.bundle == strategy.name)
+            recorded[key] = made
+            if _consumes(strategy):
+                del recording.values[made]
         else:
-            recorded[key] = copy.deepcopy(value)  # the rule may change it
+            recorded[key] = _keep(value)
     step = Step(method.__name__, recorded, rule.arguments, rule, len(recording.steps))
     recording.steps.append(step)
 
     result = run()
     recording.values |= _values_made(step, result)
     return result
+
+
+def _consumes(bundle: Any) -> bool:
+    # Early versions of Hypothesis have a subclass in place of the attribute.
+    return bool(getattr(bundle, "consume", type(bundle) is not stateful.Bundle))
 
 
 def _values_made(step: Step, result: Any) -> dict[_Made, Any]:
@@ -170,7 +201,7 @@ def _can_replay(kind: type) -> bool:
 def _is_independent(strategy: Any) -> bool:
     """Return whether the values of `strategy` can be copied, and are valid in each state of the machine."""
     if isinstance(strategy, stateful.Bundle):
-        return repr(strategy).endswith((f"{strategy.name!r})", "consume=True)"))  # without `filter` or `map`
+        return _is_plain_bundle(strategy)
 
     def is_bound_to_example(value: Any) -> bool:
         return isinstance(value, st.DataObject) or callable(value) or [copy.deepcopy(value)] != [value]
@@ -182,6 +213,13 @@ def _is_independent(strategy: Any) -> bool:
     except Exception:  # noqa: BLE001 (the strategy asks for the machine, or a value cannot be copied)
         return False
     return False
+
+
+def _is_plain_bundle(bundle: Any) -> bool:
+    """Return whether the bundle is known to have neither a `filter` nor a `map`."""
+    if not isinstance(bundle.filter(bool), stateful.Bundle):  # as in early versions of Hypothesis
+        return True
+    return getattr(bundle, "_transformations", None) == ()
 
 
 def _settings(*phases: Phase) -> hypothesis.settings:
@@ -249,7 +287,7 @@ def _replay(kind: type, steps: Sequence[Step], begun: list[Step]) -> None:
                 has_changed = True
                 begun.append(step)
                 hypothesis.note(step.as_call(variables))
-                getattr(machine, step.name)(**step.arguments)
+                getattr(machine, step.name)(**step.values(values))
                 continue
 
             if has_changed:
@@ -274,13 +312,9 @@ def _is_allowed(rule: Any, machine: Any) -> bool:
 def _replay_rule(machine: Any, step: Step, values: dict[_Made, Any], variables: dict[_Made, str]) -> None:
     """Run a rule. Add its results to `values`, and their names in the printed example to `variables`."""
     __tracebackhide__ = True
-    arguments = {
-        key: values[each] if isinstance(each, _Made) else copy.deepcopy(each)
-        for key, each in step.arguments.items()
-    }
     line = step.as_call(variables)
     try:
-        result = step.rule.function(machine, **arguments)
+        result = step.rule.function(machine, **step.values(values))
         made = _values_made(step, result)
         values |= made
 
@@ -369,11 +403,16 @@ class _Shrinker:
         """Simplify the equal values of one strategy together, such as a key that two rules share, and then
         each value alone.
         """
-        groups: dict[tuple[str, str], list[tuple[int, str]]] = {}
+        # Values need not be hashable, so they are looked up in a list.
+        distinct: list[tuple[int, _Drawn]] = []
+        groups: dict[int, list[tuple[int, str]]] = {}
         for index, step in enumerate(self._steps):
-            for key, value in step.arguments.items():
-                if not isinstance(value, _Made):
-                    groups.setdefault((repr(step.strategies[key]), repr(value)), []).append((index, key))
+            for key, argument in step.arguments.items():
+                if isinstance(argument, _Drawn):
+                    of_strategy = id(step.strategies[key]), argument
+                    if of_strategy not in distinct:
+                        distinct.append(of_strategy)
+                    groups.setdefault(distinct.index(of_strategy), []).append((index, key))
 
         steps = self._steps
         for places in groups.values():
@@ -387,21 +426,32 @@ class _Shrinker:
         and the name of an argument.
         """
         first_index, first_key = places[0]
-        fails = {repr(steps[first_index].arguments[first_key]): True}
+        failing = [steps[first_index].arguments[first_key]]
+        passing: list[_Drawn] = []
+        simplest = steps
 
-        def with_value(value: Any) -> list[Step]:
+        def with_value(value: _Drawn) -> list[Step]:
             changed = list(steps)
             for index, key in places:
                 changed[index] = replace(changed[index], arguments={**changed[index].arguments, key: value})
             return changed
 
         def still_fails(value: Any) -> bool:
-            if repr(value) not in fails:
-                fails[repr(value)] = self._steps_until_failure(with_value(value)) is not None
-            return fails[repr(value)]
+            nonlocal simplest
+            drawn = _keep(value)
+            if drawn in passing:
+                return False
+            if drawn not in failing:
+                if self._steps_until_failure(with_value(drawn)) is None:
+                    passing.append(drawn)
+                    return False
+                failing.append(drawn)
+            simplest = with_value(drawn)  # Hypothesis tries the simplest failing value last
+            return True
 
         with contextlib.suppress(HypothesisException):  # it has found no value
             strategy = steps[first_index].strategies[first_key]
             settings = _settings(Phase.generate, Phase.shrink)
-            return with_value(hypothesis.find(strategy, still_fails, settings=settings, random=Random(0)))
+            hypothesis.find(strategy, still_fails, settings=settings, random=Random(0))
+            return simplest
         return steps
