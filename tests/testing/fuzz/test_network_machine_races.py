@@ -608,6 +608,22 @@ def test_a_reset_excuses_one_failure_for_each_connection_that_it_has_ended(serve
         assert not machine.do(is_excused)
 
 
+def test_a_reset_excuses_nothing_for_a_connection_that_the_client_has_aborted():
+    async def abort():
+        reader, writer = await asyncio.open_connection(machine.address, machine.port)
+        for _ in range(20):  # the server acknowledges the first segments of a connection at once
+            writer.write(b"a\n")
+            await reader.readline()
+        writer.write(b"quiet\n")
+        writer.transport.abort()
+
+    with example_of(Shout) as machine:
+        machine.do(machine.sock.close)
+        machine.do(abort)
+        machine.reset_connections(0)
+        assert not machine.do(lambda: machine.excuse_failure(ConnectionResetError()))
+
+
 def test_a_failure_in_an_outage_leaves_the_excuse_for_a_connection_that_was_reset():
     def is_excused():
         return machine.excuse_failure(TimeoutError())

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from juneau.netstack.aio.delayed_reset import DelayedReset
 from juneau.netstack.tcp import State, TcpConnection
 from juneau.netstack.types import CloseReason
 from juneau.testing.fuzz.exceptions import summarize
@@ -69,7 +70,7 @@ class Excuses:
 
     def on_reset(self, connection: TcpConnection) -> None:
         self._hit.add(connection)
-        if not connection.detached:  # otherwise the client has closed it already
+        if is_held(connection):
             self._unused += 1
 
     def on_outage(self) -> None:
@@ -139,8 +140,15 @@ class Excuses:
 
     def _established(self) -> set[TcpConnection]:
         return {
-            each for each in self._list_connections() if each.state is State.ESTABLISHED and not each.detached
+            each for each in self._list_connections() if each.state is State.ESTABLISHED and is_held(each)
         }
+
+
+def is_held(connection: TcpConnection) -> bool:
+    """Return whether the program has neither closed nor aborted the connection. An aborted connection stays
+    established until its last data is acknowledged.
+    """
+    return not connection.detached and not isinstance(connection.user, DelayedReset)
 
 
 def _progress(connection: TcpConnection) -> tuple[int, int]:
