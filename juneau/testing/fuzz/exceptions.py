@@ -202,8 +202,12 @@ def _is_expected(error: BaseException) -> bool:
         or isinstance(error, TimeoutError | asyncio.CancelledError | GeneratorExit | ssl.SSLError)
         or "Timeout" in type(error).__name__
         or (isinstance(error, SystemExit) and not error.code and not _has_left_a_handler(error))
-        or (not isinstance(error, PROGRAMMING_ERRORS) and bool(_LOST_TEXT.search(str(error.args[:1]))))
+        or (not isinstance(error, PROGRAMMING_ERRORS) and mentions_lost_connection(error))
     )
+
+
+def mentions_lost_connection(error: BaseException) -> bool:
+    return bool(_LOST_TEXT.search(str(error.args[:1])))
 
 
 def _has_left_a_handler(error: BaseException) -> bool:

@@ -515,6 +515,13 @@ def while_handling(context, error):
     return error
 
 
+def raised_by(clause):
+    """Return the error of a library whose `except` clause for a timeout has this statement."""
+    with pytest.raises((RuntimeError, ValueError)) as raised:
+        exec(f"try:\n    raise TimeoutError\nexcept TimeoutError:\n    {clause}")
+    return raised.value
+
+
 @pytest.mark.parametrize(
     ("error", "is_excused"),
     [
@@ -529,6 +536,14 @@ def while_handling(context, error):
         (while_handling(AttributeError(), ConnectionError()), False),
         (while_handling(ConnectionResetError(), RuntimeError()), False),
         (ConnectionError(TypeError()), False),
+        (type("ReadTimeout", (Exception,), {})(), True),
+        (OSError(RuntimeError("broken", ConnectionResetError())), True),  # as in requests
+        (raised_by("raise RuntimeError('no reply')"), True),
+        (raised_by("int('a')"), False),
+        (RuntimeError("connection is closed"), True),
+        (caused_by(ValueError(), RuntimeError("connection is closed")), False),
+        (RuntimeError("504 Gateway Timeout"), False),
+        (ValueError("unexpected EOF"), False),
     ],
 )
 @pytest.mark.parametrize("fault", ["reset_connections(0)", "begin_outage('reply')"])

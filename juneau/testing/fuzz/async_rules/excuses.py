@@ -9,23 +9,28 @@ from __future__ import annotations
 
 import errno
 import re
+import ssl
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from juneau.netstack.aio.delayed_reset import DelayedReset
 from juneau.netstack.tcp import State, TcpConnection
 from juneau.netstack.types import CloseReason
-from juneau.testing.fuzz.exceptions import summarize
+from juneau.testing.fuzz.exceptions import mentions_lost_connection, summarize
 from juneau.testing.network import Stuck
-from juneau.testing.network.scheduler.uncaught import PROGRAMMING_ERRORS
+from juneau.testing.network.scheduler.uncaught import PROGRAMMING_ERRORS, is_lost_connection
 
 LONG_STALL_S: Final = 2.0
 """The seconds from which a stall may end connections, because libraries' own timeouts expire. A shorter stall
 is no worse than the fault "loss", after which TCP repeats a SYN only after 1 s.
 """
-_TIMEOUT: Final = re.compile("time(d )?out", re.IGNORECASE)
-_CONNECTION_CLASSES: Final = re.compile("Connect|Transport|Network")
-"""The names of libraries' base classes for all errors of a connection, such as httpx's `TransportError`."""
+_TIMEOUT_CLASSES: Final = re.compile("Timed?out", re.IGNORECASE)
+"""The names of `TimeoutError`, and of libraries' classes for a timeout, which seldom derive from it."""
+_CONNECTION_CLASSES: Final = re.compile("Connect|Transport|Network|ContentLengthError|TransferEncodingError")
+"""The names of libraries' base classes for all errors of a connection, such as httpx's `TransportError`, and
+of aiohttp's classes for a body that has ended too early.
+"""
 _UNREACHABLE: Final = errno.EHOSTUNREACH, errno.ENETUNREACH
 _CLOSED_BY_PEER: Final = State.CLOSE_WAIT, State.LAST_ACK, State.CLOSED
 
@@ -173,7 +178,7 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 def _is_timeout(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_timeout, error.exceptions))
-    return any(_TIMEOUT.search(f"{type(each).__name__} {each.args[:1]}") for each in _chain(error))
+    return any(_has_class(each, _TIMEOUT_CLASSES) for each in _chain(error))
 
 
 def _is_of_network(error: BaseException) -> bool:
@@ -184,14 +189,46 @@ def _is_of_network(error: BaseException) -> bool:
         return all(map(_is_of_network, error.exceptions))
     if any(isinstance(each, (*PROGRAMMING_ERRORS, Stuck)) for each in _chain(error)):
         return False
+    return _reports_network(error, ())
 
-    # An error that was raised by accident while a lost connection was handled has that only as its context.
-    cause = error.__cause__
-    own = [error, *(each for each in (cause, *error.args) if isinstance(each, Exception))]
-    return any(
-        summarize(each).is_expected
-        or (isinstance(each, OSError) and each.errno in _UNREACHABLE)
-        or _TIMEOUT.search(str(each.args[:1]))
-        or any(_CONNECTION_CLASSES.search(kind.__name__) for kind in type(each).__mro__)
-        for each in own
-    )
+
+def _reports_network(error: BaseException, wrappers: tuple[BaseException, ...]) -> bool:
+    """Decide by the type of `error`, then by its causes, and by its message only if it has no cause."""
+    if (
+        is_lost_connection(error)
+        or isinstance(error, ssl.SSLError)
+        or (isinstance(error, OSError) and error.errno in _UNREACHABLE)
+        or _has_class(error, _TIMEOUT_CLASSES)
+        or _has_class(error, _CONNECTION_CLASSES)
+    ):
+        return True
+
+    wrappers = *wrappers, error
+    causes = [each for each in _causes(error) if not any(each is seen for seen in wrappers)]
+    if causes:
+        return any(_reports_network(each, wrappers) for each in causes)
+
+    # Some libraries have no class for this, as asyncpg with its InterfaceError("connection is closed"). But a
+    # ValueError is about the data, even if it says "unexpected EOF".
+    return not isinstance(error, ValueError) and mentions_lost_connection(error)
+
+
+def _causes(error: BaseException) -> list[BaseException]:
+    """Return the exceptions that `error` stands for. An error that was raised by accident while another was
+    handled does not stand for that other error.
+    """
+    causes = [each for each in (error.__cause__, *error.args) if isinstance(each, BaseException)]
+    handled = error.__context__
+    if error.__cause__ is not None or handled is None or isinstance(handled, LookupError):
+        return causes
+
+    raised_in = [frame for frame, _ in traceback.walk_tb(error.__traceback__)][-1:]
+    caught_in = [frame for frame, _ in traceback.walk_tb(handled.__traceback__)][:1]
+    is_translated = bool(raised_in) and raised_in == caught_in and summarize(error).is_deliberate
+    if is_translated or error.__suppress_context__:
+        causes.append(handled)
+    return causes
+
+
+def _has_class(error: BaseException, names: re.Pattern[str]) -> bool:
+    return any(names.search(kind.__name__) for kind in type(error).__mro__)
