@@ -2,6 +2,7 @@
 
 The fuzzer must find five public bugs, but not in the releases that fix them. It installs these with pip.
 The same goes for three bugs and the models of `bench.fuzz_models`, and three more and `bench.race_models`.
+The model of `bench.fuzz_upstream` must find five planted bugs, and must pass the programs without them.
 With `--depth`, it shows instead how many cases a second aiosmtpd gets, and which share of branches they take.
 """
 
@@ -29,6 +30,10 @@ LIMIT_S: Final = 90
 """CPU seconds for one command, with the shrinking of its findings."""
 MODEL_S: Final = 15
 """CPU seconds in which a model must find its bug and shrink the example."""
+MODEL_EXAMPLES: Final = 100
+PLANTED_S: Final = 30
+"""CPU seconds in which the model must find a planted bug."""
+PLANTED_EXAMPLES: Final = 200
 _ARCS: Final = "JUNEAU_BENCH_ARCS"
 _GET: Final = r"GET %s HTTP/1.1\r\nHost: a\r\n\r\n"
 _WEBSOCKET: Final = (
@@ -116,6 +121,29 @@ MODEL_BUGS: Final = {
         r"(?s)SSH connection closed.*state\.run_together\(",
         "race_models.ssh:Machine",
     ),
+}
+
+
+class Planted(NamedTuple):
+    machine: str
+    """The model's class in `bench.fuzz_upstream`."""
+    finding: str | None
+    """A regular expression for the error and the smallest example, or None for a correct program."""
+
+
+_CUT: Final = r"(reset|end)_upstream_answer"
+PLANTED: Final = {
+    "a cut download is kept": Planted("KeepsCutDownload", rf"(?s)a wrong file.*{_CUT}"),
+    "a half-written file is served": Planted("ServesHalfWrittenFile", r"(?s)a wrong file.*delay_upstream"),
+    "a lock stays held": Planted("KeepsLock", r"(?s)(never finish|not finished).*upstream"),
+    "a broken connection returns to the pool": Planted(
+        "PoolsBrokenConnection", rf"(?s)without a fault.*{_CUT}"
+    ),
+    "a late answer goes to the next caller": Planted(
+        "PassesOnLateAnswer", r"(?s)a wrong file.*upstream=True"
+    ),
+    "correct cache": Planted("CorrectCache", None),
+    "correct proxy": Planted("CorrectProxy", None),
 }
 _MAIL: Final = (
     *(r"ehlo c\r\n", r"mail FROM:<a@example.com> size=22\r\n", r"rcpt TO:<b@example.com>\r\n", r"data\r\n"),
@@ -241,9 +269,9 @@ def fuzz(server: str, messages: Iterable[str], first_path: Path, *flags: str, **
     return Said(re.findall(r"^\d+\. (.*)", said, re.MULTILINE), int(end[1].replace(",", "")), float(end[2]))
 
 
-def run_model(machine_name: str, first_path: Path) -> Said:
+def run_model(machine_name: str, first_path: Path, examples: int = MODEL_EXAMPLES) -> Said:
     """`first_path`: where modules are looked up first."""
-    command = [sys.executable, "-P", "-m", "bench.run_model", machine_name]
+    command = [sys.executable, "-P", "-m", "bench.run_model", machine_name, str(examples)]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (first_path, ROOT)))}
     said = Said(**json.loads(subprocess.check_output(command, env=environment)))
     print(*said.findings, sep="\n", file=sys.stderr)
@@ -283,6 +311,24 @@ def find_bugs(names: Iterable[str], libraries: Path) -> bool:
     return is_right
 
 
+def find_planted_bugs(names: Iterable[str]) -> bool:
+    print("| program | fails | CPU time | shrinking |\n|---|---|---|---|")
+    is_right = True
+    for name in names:
+        planted = PLANTED[name]
+        said = run_model(f"fuzz_upstream:{planted.machine}", ROOT, PLANTED_EXAMPLES)
+        fails = "yes" if said.findings else "no"
+        shrinking = f"{said.shrink_s:.1f} s" if said.shrink_s else ""
+        print(f"| {name} | {fails} | {said.cpu_s:.1f} s | {shrinking} |", flush=True)
+
+        if planted.finding is None:
+            is_right &= not said.findings
+        else:
+            is_found = any(re.search(planted.finding, finding) for finding in said.findings)
+            is_right &= is_found and said.cpu_s <= PLANTED_S
+    return is_right
+
+
 def branches_taken(arcs: Iterable[str]) -> float:
     """Return their share in the modules that the server imports, in percent."""
     import coverage
@@ -318,12 +364,21 @@ def measure_depth(checkouts: Iterable[Path]) -> None:
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--libraries", type=Path, default=Path("build/fuzz"), help="where to install them")
-    parser.add_argument("--bug", choices=[*BUGS, *MODEL_BUGS], action="append", help="default: all")
+    every_name = [*BUGS, *MODEL_BUGS, *PLANTED]
+    parser.add_argument("--bug", choices=every_name, action="append", help="default: all")
     parser.add_argument("--depth", type=Path, nargs="*", metavar="CHECKOUT", help="other versions to compare")
     args = parser.parse_args(arguments)
     print(machine.line(machine.describe()))
     if args.depth is None:
-        return 0 if find_bugs(args.bug or [*BUGS, *MODEL_BUGS], args.libraries.resolve()) else 1
+        names = args.bug or every_name
+        public = [name for name in names if name not in PLANTED]
+        planted = [name for name in names if name in PLANTED]
+        is_right = True
+        if public:
+            is_right &= find_bugs(public, args.libraries.resolve())
+        if planted:
+            is_right &= find_planted_bugs(planted)
+        return 0 if is_right else 1
     measure_depth([*(path.resolve() for path in args.depth), ROOT])
     return 0
 

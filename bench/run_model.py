@@ -1,6 +1,6 @@
 """Run one model for `bench.fuzz`, and print its failure and CPU times as JSON.
 
-Usage: `python -m bench.run_model MODULE:CLASS`, such as `race_models.ssh:Machine`.
+Usage: `python -m bench.run_model MODULE:CLASS EXAMPLES`, such as `race_models.ssh:Machine 100`.
 """
 
 from __future__ import annotations
@@ -10,18 +10,16 @@ import pkgutil
 import sys
 import time
 import traceback
-from typing import Any, Final
+from typing import Any
 
 from hypothesis import HealthCheck, Phase, settings
 
-EXAMPLES: Final = 100
 
-
-def search(machine: Any, *phases: Phase) -> tuple[list[str], float]:
+def search(machine: Any, examples: int, *phases: Phase) -> tuple[list[str], float]:
     """Return the text of the model's first failure, if it has one, and the CPU seconds of the search."""
     test = machine.TestCase()
     test.settings = settings(
-        max_examples=EXAMPLES,
+        max_examples=examples,
         deadline=None,
         database=None,
         derandomize=True,
@@ -38,16 +36,16 @@ def search(machine: Any, *phases: Phase) -> tuple[list[str], float]:
     return findings, time.process_time() - began
 
 
-def main(reference: str) -> None:
+def main(reference: str, examples: int) -> None:
     machine = pkgutil.resolve_name(f"bench.{reference}")
-    findings, search_s = search(machine, Phase.generate)
+    findings, search_s = search(machine, examples, Phase.generate)
 
     shrink_s = 0.0
     if findings:  # the second run repeats the search, because it has the same seed
-        findings, both_s = search(machine, Phase.generate, Phase.shrink)
+        findings, both_s = search(machine, examples, Phase.generate, Phase.shrink)
         shrink_s = max(both_s - search_s, 0)
-    print(json.dumps({"findings": findings, "cases": EXAMPLES, "cpu_s": search_s, "shrink_s": shrink_s}))
+    print(json.dumps({"findings": findings, "cases": examples, "cpu_s": search_s, "shrink_s": shrink_s}))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1], int(sys.argv[2]))

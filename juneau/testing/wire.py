@@ -91,6 +91,10 @@ class SimulatedWire:
         """
         self.trusts_senders = False
         """Whether receivers verify the TCP and UDP checksums only of packets that the wire has corrupted."""
+        self._intercept: Callable[[str, str, bytes, Callable[[bytes], None]], None] | None = None
+        """A function that gets each packet in place of its target, for the fuzzer's faults. Its arguments are
+        the names of the source and the target, the packet, and a function that delivers a packet.
+        """
         self._seed = seed
         self._endpoints: dict[str, _Endpoint] = {}
         self._owner: dict[tuple[str, int, str], str] = {}
@@ -213,6 +217,12 @@ class SimulatedWire:
                 sharing.free_at = max(sharing.free_at, used.free_at)
 
     def _arrive(self, source: str, target: str, packet: bytes, csum_ok: bool) -> None:
+        if self._intercept is None:
+            self._deliver(source, target, csum_ok, packet)
+        else:
+            self._intercept(source, target, packet, functools.partial(self._deliver, source, target, csum_ok))
+
+    def _deliver(self, source: str, target: str, csum_ok: bool, packet: bytes) -> None:
         if target in self._endpoints:
             self._endpoints[target].receive(packet, source, csum_ok)
 

@@ -2,6 +2,7 @@
 
 import importlib
 import itertools
+import re
 import runpy
 import shlex
 import shutil
@@ -71,6 +72,25 @@ def test_the_model_of_a_client_finds_its_late_reply(load):
 def test_the_model_of_a_client_passes_after_the_fix(load, examples):
     fixed = replaced(block(GUIDE, "client", "python"), "EOFError)", "EOFError, TimeoutError)")
     assert smallest_failure(load("client model", "shout", fixed), max_examples=examples) == (None, [])
+
+
+def test_the_model_of_a_cache_finds_a_cut_download_and_a_half_written_file(load):
+    machine = load("cache model", "cache", block(GUIDE, "cache", "python"))
+    assert len(block(GUIDE, "cache model", "python").splitlines()) < 40
+
+    short = {"stateful_step_count": 10, "derandomize": True}
+    _, steps = smallest_failure(type("Resets", (machine,), {"faults": ["reset"]}), **short)
+    assert [f"state.{step}" for step in steps] == block(GUIDE, "cache finding", "text").splitlines()
+
+    _, steps = smallest_failure(type("Delays", (machine,), {"faults": ["delay"]}), **short)
+    assert [step.partition("(")[0] for step in steps] == ["delay_upstream_answer", "get"]
+
+
+@few_or_all_examples
+def test_the_model_of_a_cache_passes_after_the_fix(load, examples):
+    pattern = r'(?s)files\[request.path\] = b"".*\+= part'
+    fixed = re.sub(pattern, "files[request.path] = await answer.read()", block(GUIDE, "cache", "python"))
+    assert smallest_failure(load("cache model", "cache", fixed), max_examples=examples) == (None, [])
 
 
 @few_or_all_examples

@@ -1,8 +1,8 @@
 """`NetworkMachine`: a Hypothesis state machine whose rules may be async, and may use a client library.
 
 `machine` has what users subclass and import, and `example` runs the network of one example. `drawing` chooses
-the faults for each rule. `faults` applies those of the network, and `interruptions` those of the event loop.
-`excuses` decides which failures they explain. `leaks` checks what is left after `teardown`.
+the faults for each rule. `faults` and `upstream` apply those of the network, and `interruptions` those of the
+event loop. `excuses` decides which failures they explain. `leaks` checks what is left after `teardown`.
 `real_network_guard` watches the code that runs between rules. `shrinking` makes a failing example smaller,
 and `reports` helps to report it.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import hypothesis
 from hypothesis import stateful
@@ -19,6 +19,7 @@ from hypothesis.control import current_build_context
 
 from juneau.testing.fuzz.async_rules import shrinking
 from juneau.testing.fuzz.async_rules.shrinking import users_steps
+from juneau.testing.fuzz.target import MTU
 
 NETWORK_FAULTS: Final = {
     "split": "split_segments",
@@ -32,18 +33,40 @@ NETWORK_FAULTS: Final = {
 INTERRUPTIONS: Final = {"stall": "stall_loop", "cancel": "cancel_rule"}
 """The machine's method for each fault that occurs at an iteration of the event loop."""
 METHODS: Final = NETWORK_FAULTS | INTERRUPTIONS
+CUTS: Final = {
+    "reset": "reset_upstream_answer",
+    "early_fin": "end_upstream_answer",
+}
+"""The machine's method for each fault that ends an upstream server's answer."""
+HOLD_METHOD: Final = "delay_upstream_answer"
+NAMES: Final = tuple(METHODS | CUTS)
 IDLE_RULE: Final = "_idle_rule"
 """The class attribute in which Hypothesis finds the rule that runs when none of the user's rules can."""
 
 _MOST_NESTED_STEPS: Final = 30
 """Hypothesis discards an example whose draws are nested 100 deep, and the user's strategies need room too."""
 _DIRECTIONS: Final = st.sampled_from(["request", "reply"])
+_OF_BOTH_SIDES: Final = "split", "loss", "delay", "outage"
+"""The faults whose methods take the argument `upstream`."""
+_PLACE: Final = {
+    "packet": st.one_of([st.integers(0, last) for last in (0, 1, 3, 255)]),
+    "after_bytes": st.just(-1) | st.integers(0, MTU),
+}
+"""Where an upstream answer is cut or held up. Most answers have one or two packets, and end with their body.
+"""
 _SHORT_RULE: Final = 60
 """The number of iterations within which most rules end."""
 _ITERATIONS: Final = st.one_of(
     st.integers(1, 12), st.integers(1, _SHORT_RULE), st.integers(0, 2**32).map(Random)
 )
 """An iteration, or a generator for `_any_iteration`."""
+
+
+class _Fault(NamedTuple):
+    name: str
+    method: str
+    strategies: dict[str, st.SearchStrategy[Any]]
+    """A strategy for each argument of the method."""
 
 
 class FaultDrawer:
@@ -70,22 +93,29 @@ class FaultDrawer:
             return
         if self._turned_off is None:
             # Some bugs need a connection that lasts, so each example turns off about half of the faults.
-            self._turned_off = {name for name in METHODS if name in self._faults and _draw(st.booleans())}
+            self._turned_off = {name for name in NAMES if name in self._faults and _draw(st.booleans())}
             self._could_run_a_rule = self._can_run_a_rule()
 
         self._steps += 1
         if self._steps <= _MOST_NESTED_STEPS:
             _nest_later_steps()
         kind: Any = type(self._machine)
-        for name, arguments in _draw(_strategy_of(kind, self._faults)):
-            if name in self._turned_off:
-                continue
-            strategies = _arguments_of(kind, name)
-            if name in INTERRUPTIONS:
+        has_upstream = bool(self._machine._example.faults.upstream_hosts())
+        drawn = _draw(_strategy_of(kind, self._faults, has_upstream))
+        faults = [(fault, arguments) for fault, arguments in drawn if fault.name not in self._turned_off]
+
+        # A cache downloads only in the first rules of an example, and only some of these have two calls for
+        # one file. So in all examples, every second rule has an answer that is held up.
+        if has_upstream and "delay" in self._faults and _draw(st.booleans()):
+            faults.append(_draw(_with_arguments(_Fault("delay", HOLD_METHOD, _PLACE))))
+
+        for fault, arguments in faults:
+            strategies = dict(fault.strategies)
+            if fault.name in INTERRUPTIONS:
                 if isinstance(arguments["iteration"], Random):
                     arguments = arguments | {"iteration": self._any_iteration(arguments)}
                 strategies["iteration"] = st.integers(1, arguments["iteration"])
-            step = shrinking.record_fault(METHODS[name], arguments, strategies)
+            step = shrinking.record_fault(fault.method, arguments, strategies)
             hypothesis.note(step.as_call({}))
             getattr(self._machine, step.name)(**arguments)
 
@@ -154,18 +184,33 @@ def _arguments_of(kind: Any, fault: str) -> dict[str, st.SearchStrategy[Any]]:
     return arguments[fault]
 
 
-@functools.cache
-def _strategy_of(kind: Any, faults: frozenset[str]) -> st.SearchStrategy[list[tuple[str, dict[str, Any]]]]:
-    """Return a strategy for the faults of one rule, each with its name and the arguments of its method."""
-    # An interruption must hit one of many iterations, so it is drawn twice as often as another fault.
-    names = [name for name in (*METHODS, *INTERRUPTIONS) if name in faults]
-    if not names:
-        return st.just([])
+def _forms_of(kind: Any, name: str, has_upstream: bool) -> list[_Fault]:
+    """Return the ways in which the fault `name` can occur: towards the clients, and upstream."""
+    forms = []
+    if name in METHODS:
+        forms.append(_Fault(name, METHODS[name], _arguments_of(kind, name)))
+    if has_upstream and name in _OF_BOTH_SIDES:
+        forms.append(_Fault(name, METHODS[name], _arguments_of(kind, name) | {"upstream": st.just(True)}))
+    if has_upstream and name in CUTS:
+        forms.append(_Fault(name, CUTS[name], _PLACE))
+    return forms
 
-    of_name = {
-        name: st.tuples(st.just(name), st.fixed_dictionaries(_arguments_of(kind, name))) for name in names
-    }
-    return st.lists(st.sampled_from(names).flatmap(of_name.__getitem__), max_size=3)
+
+@functools.cache
+def _strategy_of(
+    kind: Any, faults: frozenset[str], has_upstream: bool
+) -> st.SearchStrategy[list[tuple[_Fault, dict[str, Any]]]]:
+    """Return a strategy for the faults of one rule, each with the arguments of its method."""
+    # An interruption must hit one of many iterations, so it is drawn twice as often as another fault.
+    names = [name for name in (*NAMES, *INTERRUPTIONS) if name in faults]
+    calls = [_with_arguments(fault) for name in names for fault in _forms_of(kind, name, has_upstream)]
+    if not calls:
+        return st.just([])
+    return st.lists(st.sampled_from(range(len(calls))).flatmap(calls.__getitem__), max_size=3)
+
+
+def _with_arguments(fault: _Fault) -> st.SearchStrategy[tuple[_Fault, dict[str, Any]]]:
+    return st.tuples(st.just(fault), st.fixed_dictionaries(fault.strategies))
 
 
 @functools.cache

@@ -32,7 +32,7 @@ from juneau.testing.network import Host, OutOfTime, Stuck
 from juneau.testing.network.fixture_task import FixtureTask
 from juneau.testing.network.hosts.capture import CaptureLog, Recording
 from juneau.testing.network.scheduler.loop import CURRENT_BOOT, OUTLASTS_RUN, TaskOwner, running_boot
-from juneau.testing.network.scheduler.uncaught import PROGRAMMING_ERRORS
+from juneau.testing.network.scheduler.uncaught import PROGRAMMING_ERRORS, is_lost_connection
 from juneau.testing.services import LOGS
 
 _LONG_STALL_S: Final = 0.1
@@ -63,6 +63,10 @@ class Example:
         self.is_in_step = False
         self._uncaught: list[BaseException] = []
         """The exceptions of the server and of background tasks that have failed the example."""
+        self._lost_upstream: BaseException | None = None
+        """An upstream server's uncaught error for a lost connection, which asyncio is about to log. That
+        would give a traceback for each of our resets.
+        """
         self._rules_run = 0
         self._caught: list[str] = []
         """A line for each rule that a stall or a cancellation has ended."""
@@ -318,6 +322,9 @@ class Example:
         """
         boot = running_boot()
         error = record.exc_info[1] if isinstance(record.exc_info, tuple) else sys.exception()
+        if error is not None and error is self._lost_upstream:
+            self._lost_upstream = None
+            return False
         if boot is None or not boot.alive or boot.host.network is not self.net:
             return True
         if error is None:
@@ -353,6 +360,8 @@ class Example:
             error.add_note(f"Uncaught on the host {boot.host.name}, at {self.net.now:.6f} virtual seconds.")
             self._uncaught.append(error)
             self.net.fail(error)
+        elif is_lost_connection(error) and boot.host in self.faults.upstream_hosts():
+            self._lost_upstream = error
 
     def _is_uncaught(self, error: BaseException) -> bool:
         return any(error is each for each in self._uncaught)

@@ -3,6 +3,9 @@
 The machine cannot see which connection a call has used, and a pool may hold a broken connection for long. So
 each connection that a fault has ended excuses the failures of one rule, which may be a later rule. But that
 excuse does not apply if the rule has also had trouble on a connection that no fault has hit.
+
+A fault between the server and an upstream server excuses the failures and error answers of its own rule. It
+reaches a later rule only if the server has ended a client's connection, which then counts as reset.
 """
 
 from __future__ import annotations
@@ -52,16 +55,20 @@ class Excuses:
         self._opened: list[TcpConnection] = []
         self._stalled_s = 0.0
         self._has_outage = False
+        self._has_upstream_failed = False
         self._has_met_broken_connection = False
         self._failures = 0
         """The step's excused failures that have not counted against `_unused`."""
         self._at_risk: set[TcpConnection] = set()
         """The connections that were open at an outage or a long stall, whose timeouts may end them."""
+        self._at_upstream_failure: set[TcpConnection] = set()
+        """The connections that were open when an upstream connection failed. A proxy may end them too."""
 
     def end_step(self) -> None:
-        """Count the connections that timeouts have ended without a failed call. The client may notice such an
-        end only in a later rule.
+        """Count the connections that timeouts or upstream failures have ended without a failed call. The
+        client may notice such an end only in a later rule.
         """
+        self._at_risk |= set(filter(_is_ended_by_server, self._at_upstream_failure))
         if self._at_risk:
             ended = self._at_risk - self._established()
             self._hit |= ended
@@ -82,6 +89,10 @@ class Excuses:
         self._has_outage = True
         self._at_risk |= self._established()
 
+    def on_upstream_failure(self) -> None:
+        self._has_upstream_failed = True
+        self._at_upstream_failure |= self._established()
+
     def on_stall(self, seconds: float) -> None:
         self._stalled_s = seconds
         if seconds >= LONG_STALL_S:
@@ -100,7 +111,7 @@ class Excuses:
         """Return whether a fault explains that a call has failed with `error`, and count that failure."""
         if not self._could_come_from_fault(error):
             return False
-        if self._has_outage or self.stall_explains(error):
+        if self._has_outage or self._has_upstream_failed or self.stall_explains(error):
             self._failures += 1
             return True
         if not (self._has_met_broken_connection or self._unused) or self._has_other_trouble(error):
@@ -111,6 +122,12 @@ class Excuses:
             self._unused -= 1
             self._has_met_broken_connection = True
         return True
+
+    def excuse_error_answer(self) -> bool:
+        """Return whether an upstream connection may have failed in the running step. A stall counts, because
+        the server's timeout for that connection may expire in it.
+        """
+        return self._logged is None and (self._has_upstream_failed or self._stalled_s > 0)
 
     def _could_come_from_fault(self, error: BaseException) -> bool:
         if self._logged is None:
@@ -131,12 +148,10 @@ class Excuses:
             is_new = connection not in self._at_start
             if connection in self._hit or self._at_start.get(connection) == _progress(connection):
                 continue
-            is_ended = connection.peer_closed or connection.close_reason is CloseReason.RESET
             # A client that reconnects by itself may wait in vain for the reply to its lost request.
             has_reconnected = is_new and connection.rcv.bytes_received > 0
-            if (is_ended and connection.state in _CLOSED_BY_PEER) or (
-                _is_timeout(error) and not has_reconnected
-            ):
+            is_ended = _is_ended_by_server(connection)
+            if is_ended or (_is_timeout(error) and not has_reconnected):
                 error.add_note(
                     f"The rule has used the connection from {connection.local}, which no fault has hit."
                 )
@@ -154,6 +169,11 @@ def is_held(connection: TcpConnection) -> bool:
     established until its last data is acknowledged.
     """
     return not connection.detached and not isinstance(connection.user, DelayedReset)
+
+
+def _is_ended_by_server(connection: TcpConnection) -> bool:
+    is_ended = connection.peer_closed or connection.close_reason is CloseReason.RESET
+    return is_ended and connection.state in _CLOSED_BY_PEER
 
 
 def _progress(connection: TcpConnection) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""The faults between the clients and the server of a `NetworkMachine`.
+"""The faults between the server of a `NetworkMachine` and its clients, or its upstream servers.
 
 A fault is first planned, and then lasts for the user's next rule. So a shrunk example shows the fault
 directly before the rule that it breaks, and faults cannot pile up until a correct client times out.
@@ -10,12 +10,14 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from juneau.netstack.tcp import TcpConnection, output, transitions
 from juneau.netstack.types import SECOND, CloseReason, format_ip
 from juneau.testing.fuzz.async_rules.excuses import Excuses
 from juneau.testing.fuzz.async_rules.interruptions import Interruptions
+from juneau.testing.fuzz.async_rules.upstream import UpstreamPackets
+from juneau.testing.fuzz.machine_run import LOSS_S
 from juneau.testing.fuzz.run import FLIGHT_S
 from juneau.testing.fuzz.target import Testbed
 from juneau.testing.network import Delay, Host, Partition, Split
@@ -36,8 +38,10 @@ class Faults:
         self._bed = bed
         self._net = bed.net
         self._clients = clients
-        self._planned: dict[type[LinkFault], tuple[LinkFault, float | None]] = {}
-        """The faults for the next rule, by class, each with the most seconds that it lasts, or None."""
+        self._planned: dict[tuple[type[LinkFault], bool], tuple[LinkFault, float | None]] = {}
+        """The faults for the next rule, by their class and by whether they are upstream. Each has the most
+        seconds that it lasts, or None.
+        """
         self._active: list[LinkFault] = []
         self._packets_until_reset = 0
         self._is_counting = False
@@ -45,7 +49,8 @@ class Faults:
         """The virtual time by which the last delayed packet has arrived."""
         self._observed: set[Host] = set()
         self.excuses = Excuses(self._connections)
-        self.interruptions = Interruptions(self._net, self.excuses)
+        self.upstream = UpstreamPackets(self._net, self._servers, self.excuses)
+        self.interruptions = Interruptions(self._net, self.excuses, self.upstream)
         self._net.wire.most_pieces = _MOST_PIECES
 
     def _servers(self) -> list[Host]:
@@ -53,21 +58,45 @@ class Faults:
             return list(self._net.nodes.values())
         return [self._bed.relay or self._bed.host]
 
+    def upstream_hosts(self) -> list[Host]:
+        """Return the other hosts on which a program listens. A Pod counts as a client, even if it listens."""
+        others = [host for host in self._net.hosts.values() if host.up and not host.vpc]
+        return [
+            host for host in others if host not in (*self._servers(), self._clients[0]) and _listens(host)
+        ]
+
     def add_client(self, host: Host) -> None:
         """Let the faults that are planned from now on also apply to `host`, unless the server runs there."""
         if host not in self._clients and host not in self._servers():
             self._clients.append(host)
 
-    def plan_split(self, size: int) -> None:
-        self._planned[Split] = Split(self._clients, self._servers(), at=0, size=size), None
+    def plan_split(self, size: int, upstream: bool) -> None:
+        self._plan(Split, "request", upstream, None, size=size)
 
-    def plan_delay(self, ms: int) -> None:
-        self._planned[Delay] = Delay(self._clients, self._servers(), at=0, ms=ms), None
+    def plan_delay(self, ms: int, upstream: bool) -> None:
+        self._plan(Delay, "request", upstream, None, ms=ms)
 
-    def plan_loss(self, direction: str, seconds: float) -> None:
-        sides = (self._clients, self._servers())
-        source, target = sides if direction == "request" else reversed(sides)
-        self._planned[Partition] = Partition(source, target, at=0, one_way=True), seconds
+    def plan_loss(self, direction: str, upstream: bool) -> None:
+        if upstream:
+            self.upstream.plan_loss(*self._sides(direction, upstream))
+        else:
+            self._plan(Partition, direction, upstream, LOSS_S, one_way=True)
+
+    def plan_outage(self, direction: str, upstream: bool) -> None:
+        self._plan(Partition, direction, upstream, OUTAGE_S, one_way=True)
+
+    def _plan(
+        self, kind: type[LinkFault], direction: str, upstream: bool, seconds: float | None, **fields: Any
+    ) -> None:
+        sources, targets = self._sides(direction, upstream)
+        if sources and targets:  # a shrunk example may lack the rule that has started an upstream server
+            self._planned[kind, upstream] = kind(sources, targets, at=0, **fields), seconds
+
+    def _sides(self, direction: str, upstream: bool) -> tuple[list[Host], list[Host]]:
+        """Return the hosts that send a "request" or a "reply", and those that receive it."""
+        callers = self._servers() if upstream else self._clients
+        called = self.upstream_hosts() if upstream else self._servers()
+        return (callers, called) if direction == "request" else (called, callers)
 
     def plan_reset(self, after_packets: int) -> None:
         self._packets_until_reset = after_packets
@@ -81,7 +110,7 @@ class Faults:
         """Apply the planned faults during the block. Yield whether one of them may hold up packets."""
         planned, self._planned = self._planned, {}
         with contextlib.ExitStack() as undo:
-            for fault, seconds in planned.values():
+            for (_, upstream), (fault, seconds) in planned.items():
                 self._active.append(fault)
                 self._net._change(fault, True)
                 end = functools.partial(self._end, fault)
@@ -90,10 +119,13 @@ class Faults:
                     undo.callback(self._net.clock.call_later(round(seconds * SECOND), end).cancel)
                 if seconds == OUTAGE_S:
                     self.excuses.on_outage()
+                    if upstream:
+                        self.excuses.on_upstream_failure()
+            hits_upstream_packets = undo.enter_context(self.upstream.during_rule())
 
             self._is_counting = True
             try:
-                yield bool(planned)
+                yield bool(planned) or hits_upstream_packets
             finally:
                 self._is_counting = False
                 self._packets_until_reset = 0
@@ -110,7 +142,7 @@ class Faults:
             self._active.remove(fault)
             self._net._change(fault, False)
             if isinstance(fault, Delay):
-                self._delayed_until = self._net.now + fault.seconds
+                self._delayed_until = max(self._delayed_until, self._net.now + fault.seconds)
 
     def _count_packet(self, *_: object) -> None:
         if self._is_counting and self._packets_until_reset:
@@ -148,7 +180,8 @@ class Faults:
         """
         await asyncio.sleep(self._delayed_until - self._net.now)  # nothing acknowledges a datagram
 
-        stacks = [host.aio for host in (*self._clients, self._bed.relay or self._bed.host) if host.up]
+        hosts = *self._clients, self._bed.relay or self._bed.host, *self.upstream_hosts()
+        stacks = [host.aio for host in hosts if host.up]
         stacks += self._bed.stacks_of_vpcs().values()
         deadline = self._net.now + _SETTLE_S
         delay_s = FLIGHT_S
@@ -157,3 +190,8 @@ class Faults:
                 return
             await asyncio.sleep(delay_s)
             delay_s *= 1.5
+
+
+def _listens(host: Host) -> bool:
+    stack = host.aio.stack
+    return bool([*stack.tcp.listeners(), *stack.udp_sockets()])

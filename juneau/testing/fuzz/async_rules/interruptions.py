@@ -16,10 +16,14 @@ import contextvars
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from juneau.testing.fuzz.async_rules.excuses import Excuses
+from juneau.testing.fuzz.async_rules.upstream import UpstreamPackets
 from juneau.testing.network import Network
+
+_MOST_HEAD_START_S: Final = 1.0
+"""The most virtual seconds for which the first call of `together` runs alone. It may wait for the others."""
 
 
 class InterruptedRule(NamedTuple):
@@ -53,9 +57,10 @@ class _Plan:
 
 
 class Interruptions:
-    def __init__(self, net: Network, excuses: Excuses) -> None:
+    def __init__(self, net: Network, excuses: Excuses, upstream: UpstreamPackets) -> None:
         self._net = net
         self._excuses = excuses
+        self._upstream = upstream
         self._planned = _Plan()
         self._running = _Plan()
         self.most_iterations = 1
@@ -117,7 +122,7 @@ class Interruptions:
         """Do the work of `NetworkMachine.together`."""
         __tracebackhide__ = True
         plan = self._running
-        calls = [asyncio.ensure_future(each) for each in awaitables]
+        calls = self._start(awaitables)
         plan.calls += calls
         self.has_run_together = True
         cancellation: asyncio.CancelledError | None = None
@@ -143,6 +148,19 @@ class Interruptions:
             raise errors[0]
         return [each.result() for each in calls]
 
+    def _start(self, awaitables: Sequence[Awaitable[Any]]) -> list[asyncio.Future[Any]]:
+        """Start the calls. If an upstream answer is to be held up, the later calls wait for that moment.
+
+        Calls that start at once would all reach a cache before the first byte of a download does.
+        """
+        hold_begun = self._upstream.hold_begun
+        if hold_begun is None or not awaitables:
+            return [asyncio.ensure_future(each) for each in awaitables]
+
+        first = asyncio.ensure_future(awaitables[0])
+        later = [_start_after([first, hold_begun], each) for each in awaitables[1:]]
+        return [first, *later]
+
     @contextlib.contextmanager
     def _counting(self) -> Iterator[None]:
         self._net.loop.after_iteration = self._after_iteration
@@ -166,6 +184,21 @@ class Interruptions:
         self._excuses.on_stall(seconds)
         # The empty context belongs to no host, so the stall does not count as a blocking call of the model.
         contextvars.Context().run(self._net.threads.block, lambda: False, seconds)
+
+
+def _start_after(events: list[asyncio.Future[Any]], call: Awaitable[Any]) -> asyncio.Future[Any]:
+    """Return a task that awaits `call` once one of `events` is done, unless `call` is running already."""
+    if not inspect.iscoroutine(call):
+        return asyncio.ensure_future(call)
+
+    async def wait_and_call() -> Any:
+        __tracebackhide__ = True
+        await asyncio.wait(events, timeout=_MOST_HEAD_START_S, return_when=asyncio.FIRST_COMPLETED)
+        return await call
+
+    task = asyncio.create_task(wait_and_call())
+    task.add_done_callback(lambda _: call.close())  # after a cancellation, Python would warn of the coroutine
+    return task
 
 
 def _task_to_cancel(plan: _Plan) -> asyncio.Future[Any] | None:

@@ -33,10 +33,9 @@ from hypothesis.stateful import RuleBasedStateMachine
 
 from juneau.testing.fuzz.async_rules import drawing, shrinking
 from juneau.testing.fuzz.async_rules.example import Example, running_on
-from juneau.testing.fuzz.async_rules.faults import OUTAGE_S
 from juneau.testing.fuzz.async_rules.interruptions import InterruptedRule
 from juneau.testing.fuzz.async_rules.reports import Interrupted
-from juneau.testing.fuzz.machine_run import LOSS_S
+from juneau.testing.fuzz.async_rules.upstream import Cut, Place
 from juneau.testing.fuzz.options import check_call_runs, check_outside_network, faults_of, steps_of
 from juneau.testing.fuzz.run import PATIENCE_S
 from juneau.testing.fuzz.target import FuzzError, Target, load_for_tenants, load_server, real_address
@@ -139,7 +138,8 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
 
     Subclass it, set `server`, and write rules with `rule`, `initialize` and `invariant` of this module. They
     may be async or blocking, and run on a simulated host, as do `__init__` and `teardown`. Connect to
-    `address` and `port`. Hypothesis draws faults for each rule, such as lost packets.
+    `address` and `port`. Hypothesis draws faults for each rule, such as lost packets. They also hit the
+    server's connections to upstream servers, which are the hosts that `setup_network` adds.
 
     Each example gets a new network, and starts the server again. An example also fails if the server or a
     client's background task does not catch an exception, or if a rule can never finish. The error then has a
@@ -167,8 +167,8 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
     """
     faults: ClassVar[Collection[str] | None] = None
     """The names of the faults to draw. The default is "split", "loss", "delay" and "pause", and for a UDP
-    server "delay" and "pause". If you add "reset" or "outage", the model must expect failed calls; see
-    `excuse_failure`. If you add "stall" or "cancel", see `on_cancel`.
+    server "delay" and "pause". If you add "reset", "outage" or "early_fin", the model must expect failed
+    calls; see `excuse_failure` and `excuse_error_answer`. If you add "stall" or "cancel", see `on_cancel`.
     """
     finds_races: ClassVar[bool] = False
     """Whether to add "stall" and "cancel" to `faults`, and to check for leaks."""
@@ -233,14 +233,24 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         """Return whether a fault explains that a call has failed with `error`. Call it once for each failure.
 
         Only errors of connections and timeouts are excused, and none that wraps a programming error, such as
-        an AttributeError, or that follows the log record of one. An outage excuses the failures in its rule,
-        and a stall the timeouts in its rule. A stall of 2 s or more also excuses lost connections there.
+        an AttributeError, or that follows the log record of one. An outage or a failed upstream connection
+        excuses the failures in its rule, and a stall the timeouts in its rule. A stall of 2 s or more also
+        excuses lost connections there.
 
         Each connection that a fault has ended excuses the failures in one rule, which may be a later one.
         That excuse does not apply if the rule has used another connection which the server has then ended, or
         on which the rule may have timed out.
         """
         return self._example.faults.excuses.excuse(error)
+
+    def excuse_error_answer(self) -> bool:
+        """Return whether a fault explains that the server has answered with an error, such as a 502.
+
+        That is so only in a rule in which a fault has ended an upstream connection, or which has an upstream
+        outage or a stall. Call it only for an answer that reports an error. Compare each other answer with
+        your model as usual, because no fault excuses a wrong answer.
+        """
+        return self._example.faults.excuses.excuse_error_answer()
 
     async def together(self, *calls: Awaitable[_T]) -> list[_T]:
         """Run `calls` concurrently, wait until all have ended, and return their results. If a call has
@@ -249,6 +259,9 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         The fault "cancel" may hit a single one of the calls. The others then run to their end, and the rule
         counts as cancelled: it gets a `CancelledError`, and `on_cancel` runs. So let each call assert its own
         result.
+
+        The fault "delay" may start the later calls only when the first call's download from an upstream
+        server is in progress; see `delay_upstream_answer`.
         """
         __tracebackhide__ = True
         return await self._example.faults.interruptions.together(calls)
@@ -289,21 +302,24 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
 
     # The faults. A test may call these methods itself, as a shrunk example shows.
 
-    def split_segments(self, size: int) -> None:
+    def split_segments(self, size: int, *, upstream: bool = False) -> None:
         """During the next rule, let TCP data arrive in pieces of `size` bytes. A large packet gets larger
         pieces, so that it has at most 256.
-        """
-        self._example.faults.plan_split(size)
 
-    def lose_packets(self, direction: str) -> None:
+        Here and in the other methods, `upstream` moves the fault from the clients' connections to those
+        between the server and its upstream servers. A "request" is then a packet from the server.
+        """
+        self._example.faults.plan_split(size, upstream)
+
+    def lose_packets(self, direction: str, *, upstream: bool = False) -> None:
         """For the first 0.1 s of the next rule, lose the packets to the server ("request") or from it
-        ("reply"). TCP repeats data after 0.2 s, and a SYN after 1 s.
+        ("reply"). TCP repeats data after 0.2 s, and a SYN after 1 s. Upstream, no datagram is lost.
         """
-        self._example.faults.plan_loss(direction, LOSS_S)
+        self._example.faults.plan_loss(direction, upstream)
 
-    def delay_packets(self, ms: int) -> None:
+    def delay_packets(self, ms: int, *, upstream: bool = False) -> None:
         """During the next rule, delay each packet by `ms` milliseconds."""
-        self._example.faults.plan_delay(ms)
+        self._example.faults.plan_delay(ms, upstream)
 
     def let_time_pass(self, seconds: float) -> None:
         """Let virtual time pass, while the server and the clients' background tasks keep running."""
@@ -320,11 +336,40 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
         else:
             self._example.run_step("reset_connections", self._example.faults.reset_connections)
 
-    def begin_outage(self, direction: str) -> None:
+    def begin_outage(self, direction: str, *, upstream: bool = False) -> None:
         """Lose the packets to the server ("request") or from it ("reply") until the next rule has ended, as
         by a client's timeout, but for at most 61 s.
         """
-        self._example.faults.plan_loss(direction, OUTAGE_S)
+        self._example.faults.plan_outage(direction, upstream)
+
+    def delay_upstream_answer(self, packet: int, after_bytes: int) -> None:
+        """In the next rule, hold up an upstream server's answer for 0.1 s, after `after_bytes` bytes of the
+        packet with the index `packet`.
+
+        Only the packets with data or a FIN count, of all upstream servers together. `after_bytes` wraps
+        around, so -1 is before the packet's last byte. If the rule has fewer packets, nothing is held up.
+
+        Only the first call of `together` starts at once in that rule. The others start when the answer is
+        held up or the first call has ended, but after at most 1 s.
+        """
+        self._plan_cut("delay_upstream_answer", Cut.HOLD, Place(packet, after_bytes))
+
+    def reset_upstream_answer(self, packet: int, after_bytes: int) -> None:
+        """In the next rule, reset the connection of an upstream server's answer at both ends. The arguments
+        say where, as for `delay_upstream_answer`. The reset may also take the place of a FIN.
+        """
+        self._plan_cut("reset_upstream_answer", Cut.RESET, Place(packet, after_bytes))
+
+    def end_upstream_answer(self, packet: int, after_bytes: int) -> None:
+        """In the next rule, end an upstream server's answer with a FIN, as if that server had crashed. This
+        is the fault "early_fin". The arguments say where, as for `delay_upstream_answer`.
+        """
+        self._plan_cut("end_upstream_answer", Cut.FIN, Place(packet, after_bytes))
+
+    def _plan_cut(self, method: str, cut: Cut, place: Place) -> None:
+        if not all(isinstance(each, int) for each in place) or place.packet < 0:
+            raise FuzzError(f"{method}: {place} (pass whole numbers, and count the packets from 0)")
+        self._example.faults.upstream.plan_cut(cut, place)
 
     def stall_loop(self, iteration: int, seconds: float) -> None:
         """Block the event loop for `seconds` once it has run `iteration` iterations of the next rule, as if
@@ -425,7 +470,7 @@ class NetworkMachine(RuleBasedStateMachine, metaclass=_StartsServer):
 def _faults_of(kind: Any, *, is_udp: bool) -> frozenset[str]:
     """Return the names of the faults of a machine's class. Raise FuzzError for an unknown one."""
     if kind.faults is not None:
-        names = frozenset(faults_of(kind, drawing.METHODS))
+        names = frozenset(faults_of(kind, drawing.NAMES))
     else:
         names = frozenset(_UDP_FAULTS if is_udp else _TCP_FAULTS)
     return names.union(drawing.INTERRUPTIONS) if kind.finds_races else names
@@ -475,7 +520,7 @@ def _check_definition(kind: type[NetworkMachine]) -> None:
     check_call_runs(f"{name}.teardown", kind.teardown, is_awaited=True)
 
     # A model without interruptions may use the names that belong to them for its own purposes.
-    reserved = list(drawing.NETWORK_FAULTS.values())
+    reserved = [*drawing.NETWORK_FAULTS.values(), *drawing.CUTS.values(), drawing.HOLD_METHOD]
     if not _faults_of(kind, is_udp=False).isdisjoint(drawing.INTERRUPTIONS):
         reserved += drawing.INTERRUPTIONS.values()
         check_call_runs(f"{name}.on_cancel", kind.on_cancel, is_awaited=True)
