@@ -639,6 +639,27 @@ def test_a_reset_excuses_nothing_for_a_connection_that_the_client_has_aborted():
         assert not machine.do(lambda: machine.excuse_failure(ConnectionResetError()))
 
 
+def test_a_reset_excuses_its_call_although_the_server_has_closed_the_connection_of_another_call():
+    async def answer_once(reader, writer):
+        with contextlib.closing(writer):
+            writer.write(await reader.readline())
+
+    async def call_twice():
+        reader, writer = await asyncio.open_connection(machine.address, machine.port)
+        writer.write(b"a\n")
+        assert await reader.read() == b"a\n"
+        writer.close()
+
+        reader, writer = await asyncio.open_connection(machine.address, machine.port)
+        machine._example.faults.reset_connections()
+        with pytest.raises(ConnectionResetError) as raised:
+            await reader.read()
+        return machine.excuse_failure(raised.value)
+
+    with example_of(shouting(server=answer_once, tcp=7)) as machine:
+        assert machine.do(call_twice)
+
+
 def test_a_failure_in_an_outage_leaves_the_excuse_for_a_connection_that_was_reset():
     def is_excused():
         return machine.excuse_failure(TimeoutError())

@@ -54,6 +54,7 @@ class Excuses:
         self._at_start = {each: _progress(each) for each in self._list_connections()}
         self._opened: list[TcpConnection] = []
         self._stalled_s = 0.0
+        self._has_reset = False
         self._has_outage = False
         self._has_upstream_failed = False
         self._has_met_broken_connection = False
@@ -84,6 +85,7 @@ class Excuses:
         self._hit.add(connection)
         if is_held(connection):
             self._unused += 1
+            self._has_reset = True
 
     def on_outage(self) -> None:
         self._has_outage = True
@@ -150,13 +152,21 @@ class Excuses:
                 continue
             # A client that reconnects by itself may wait in vain for the reply to its lost request.
             has_reconnected = is_new and connection.rcv.bytes_received > 0
-            is_ended = _is_ended_by_server(connection)
+            is_ended = _is_ended_by_server(connection) and not self._has_served_another_call(connection)
             if is_ended or (_is_timeout(error) and not has_reconnected):
                 error.add_note(
                     f"The rule has used the connection from {connection.local}, which no fault has hit."
                 )
                 return True
         return False
+
+    def _has_served_another_call(self, connection: TcpConnection) -> bool:
+        """Return whether the server has answered on the connection and has closed it in order, in a step in
+        which a reset has hit another. Many servers end each call so.
+        """
+        _, received_before = self._at_start.get(connection, (0, 0))
+        is_answered = connection.rcv.bytes_received > received_before
+        return self._has_reset and is_answered and connection.peer_closed
 
     def _established(self) -> set[TcpConnection]:
         return {
