@@ -3,7 +3,12 @@
 import contextlib
 import re
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
+
+# An example with an upstream server takes about a second.
+ALL_EXAMPLES = pytest.param(200, marks=[pytest.mark.soak, pytest.mark.timeout(900)])
+few_or_all_examples = pytest.mark.parametrize("examples", [5, ALL_EXAMPLES])
 
 
 def smallest_failure(machine, **changes):

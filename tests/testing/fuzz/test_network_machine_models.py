@@ -16,13 +16,12 @@ from hypothesis import strategies as st
 
 from juneau.testing.fuzz import NetworkMachine, initialize, rule
 from tests.docs.doc_blocks import ROOT, block
-from tests.testing.fuzz.models import example_of, smallest_failure
+from tests.testing.fuzz.models import example_of, few_or_all_examples, smallest_failure
 from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 GUIDE = "docs/tools/fuzz-with-hypothesis.md"
 RAW_GUIDE = "docs/tools/fuzz-raw-sessions.md"
-few_or_all_examples = pytest.mark.parametrize("examples", [5, pytest.param(200, marks=pytest.mark.soak)])
 
 
 @pytest.fixture

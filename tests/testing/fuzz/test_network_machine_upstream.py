@@ -12,7 +12,7 @@ import pytest
 from bench import fuzz_upstream
 from bench.fuzz import PLANTED
 from juneau.testing.fuzz import FuzzError, NetworkMachine, rule
-from tests.testing.fuzz.models import example_of, smallest_failure
+from tests.testing.fuzz.models import example_of, few_or_all_examples, smallest_failure
 
 pytestmark = pytest.mark.slow
 ANSWER = b"0123456789"
@@ -235,7 +235,7 @@ def test_the_model_finds_a_planted_bug(name):
     assert len(steps) <= 4
 
 
-@pytest.mark.parametrize("examples", [5, pytest.param(200, marks=pytest.mark.soak)])
+@few_or_all_examples
 @pytest.mark.parametrize(
     "kind", [fuzz_upstream.CorrectCache, fuzz_upstream.CorrectProxy], ids=["cache", "proxy"]
 )
