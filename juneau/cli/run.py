@@ -218,7 +218,7 @@ def _run(
             confinement.env = {
                 name: network.keys.without_keys(value) for name, value in confinement.env.items()
             }
-    except ValueError as error:
+    except (ValueError, RunError) as error:
         fail(str(error), USAGE)
     if network.impairment and network.impairment.loss and not options.seed:
         say(f"--loss drops the packets of --seed {network.seed}")

@@ -110,7 +110,8 @@ def for_files(confinement: Confinement) -> Iterator[str]:
     cwd = confinement.cwd
     with suppress(OSError, ValueError):
         for top in git.tops(cwd)[:1]:
-            missing = [each for each in (top, *git.repository_of(top)) if not confinement.paths.shows(each)]
+            needed = [top, *git.repository_of(top, confinement.git.reader)]
+            missing = [each for each in needed if not confinement.paths.shows(each)]
             if missing:
                 yield f"Git cannot see its repository (add {_options('--allow-write', missing)})"
     for venv in _VENVS:
@@ -131,7 +132,7 @@ def check_hidden(confinement: Confinement) -> None:
     paths = confinement.paths
     for path in [each for each, access in paths.items() if access is Access.HIDDEN]:
         may_commit = any(paths.is_writable(git.index_of(top)) for top in git.tops(path.parent)[:1])
-        if may_commit and git.is_tracked(path):
+        if may_commit and git.is_tracked(path, confinement.git.reader):
             name = os.path.relpath(path, confinement.cwd)
             problem = f"{name!r} is hidden, but Git tracks it, so `git commit -a` would commit it as empty"
             with suppress(ValueError):

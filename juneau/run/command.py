@@ -15,6 +15,7 @@ from juneau.linux import capabilities, mounts
 from juneau.linux.libc import checked, libc
 from juneau.run import etc_files
 from juneau.run.confinement import Confinement
+from juneau.run.git_settings import CallersSettings
 
 CANNOT_RUN: Final = 126
 NOT_FOUND: Final = 127
@@ -38,7 +39,7 @@ class Command:
         self.etc_files = etc_files.for_names(confinement.user)
         """The contents of the files that are replaced in the sandbox's /etc, by file name."""
         if confinement.may_commit:
-            self.etc_files |= etc_files.for_commits(confinement.paths)
+            self.etc_files |= CallersSettings(confinement.paths, confinement.git).files
 
     def enter(self, namespaces: Mapping[str, int]) -> None:
         """Move this process into the sandbox, and drop all its privileges. `namespaces` has descriptors of

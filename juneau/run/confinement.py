@@ -33,11 +33,12 @@ from typing import Final, NamedTuple, TypeAlias
 from juneau.linux import seccomp
 from juneau.linux.user import NOBODY, User
 from juneau.run import RunError, environment, git, home
-from juneau.run.paths import SYSTEM, Access, Paths, callers_home, is_direct
+from juneau.run.git_config import Reader
+from juneau.run.git_sources import Sources
+from juneau.run.paths import SYSTEM, SYSTEM_PATH, Access, Paths, callers_home, is_direct
 
 _KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
 _TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"), Path("/dev/shm"))
-_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _GIT: Final = Path(".git")
 _RUN_BY_GIT: Final = (Path("hooks"), Path("config"))
 _MOST_PATHS: Final = 500
@@ -68,7 +69,7 @@ class Files(NamedTuple):
 class Confinement:
     def __init__(self, files: Files, env: Sequence[str], *, unix_sockets: bool, user: str = "") -> None:
         """Check the options, and plan the sandbox for the current working directory. Raises ValueError if an
-        option is invalid or unsafe, or bubblewrap is missing.
+        option is invalid or unsafe, or bubblewrap is missing, and RunError if Git's settings are unreadable.
 
         `env` has the values of --env. `user` is the name or id of --user, or "" for the default.
         """
@@ -89,7 +90,7 @@ class Confinement:
         """The symbolic links to create in the sandbox, as a map from the link's path to its target. Each
         target is visible in the sandbox.
         """
-        self.home: Path | None = None
+        self.home = Path(os.path.realpath(files.home)) if files.home else None
         """The real path of the directory of --home on the machine, or None without that option."""
         self.profiles = files.profiles
         self.warnings: list[str] = []
@@ -110,6 +111,7 @@ class Confinement:
 
         missing = [each for each in files.readable if each in files.optional and not os.path.lexists(each)]
         self._show(files, missing)
+        self.git = Sources(Reader(self.with_home(), self.user))
         self._protect_repositories(files)
         self._apply_profile_in_repositories(files)
         for given in missing:
@@ -124,12 +126,17 @@ class Confinement:
         if files.home is not None:
             self._choose_home(files.home)
 
-        self.env = {"PATH": _PATH, "HOME": self.user.home, "USER": self.user.name, "LOGNAME": self.user.name}
+        self.env = {
+            "PATH": SYSTEM_PATH,
+            "HOME": self.user.home,
+            "USER": self.user.name,
+            "LOGNAME": self.user.name,
+        }
         self.env["PWD"] = str(self.cwd)
         self.env |= environment.kept_variables(self.paths)
-        self.env |= environment.of_activated(self.paths, _PATH)
+        self.env |= environment.of_activated(self.paths, SYSTEM_PATH)
         self.env |= map(_variable, env)
-        bwrap = shutil.which("bwrap", path=_PATH)
+        bwrap = shutil.which("bwrap", path=SYSTEM_PATH)
         if bwrap is None:
             raise ValueError("confine the command: bwrap not found (apt install bubblewrap)")
         self.bwrap = bwrap
@@ -160,19 +167,21 @@ class Confinement:
                 self._follow(option, given, access)
 
     def _protect_repositories(self, files: Files) -> None:
-        """Make read-only what Git would obey, in each repository around a writable directory. The innermost
-        repository is not enough, because the command of an earlier run may have created it.
+        """Make read-only what Git would obey everywhere, and in each repository around a writable directory.
+        The innermost repository is not enough, because the command of an earlier run may have created it.
         """
+        obeyed = self.git.of_caller()
         around_cwd = git.tops(self.cwd)
         tops = [*around_cwd, *(top for path in sorted(self.opened) for top in git.tops(path))]
         for top in dict.fromkeys(tops):
-            may_commit = git.config_of(top).parent in self.opened
+            may_commit = git.main_of(top) in self.opened
             may_commit |= _GIT in files.writable and top in around_cwd
             self.may_commit |= may_commit
             for inner in _RUN_BY_GIT if may_commit else (Path(), *_RUN_BY_GIT):
-                for path in git.counterparts(top, inner):
-                    if Path(os.path.realpath(path)) not in self.opened:
-                        self._make_read_only(path)
+                obeyed += self.git.counterparts(top, inner)
+        for path in dict.fromkeys(obeyed):
+            if Path(os.path.realpath(path)) not in self.opened:
+                self._make_read_only(path)
 
     def _apply_profile_in_repositories(self, files: Files) -> None:
         """Apply a profile's read-only paths also in worktrees, submodules and subdirectories, because a
@@ -181,7 +190,7 @@ class Confinement:
         for top in git.tops(self.cwd):
             for given in files.readable:
                 if given.parts[:1] == (".git",):
-                    for path in git.counterparts(top, given.relative_to(".git")):
+                    for path in self.git.counterparts(top, given.relative_to(".git")):
                         if path != self.cwd / given:
                             self._restrict(path)
                 elif _is_of_project(given, files) and top != self.cwd and os.path.lexists(top / given):
@@ -303,7 +312,6 @@ class Confinement:
 
     def _choose_home(self, given: Path) -> None:
         directory = self._checked_home(given)  # now also against the hidden paths
-        self.home = directory
         if self.paths.is_writable(directory):
             self.paths[directory] = Access.WRITE  # a mount point cannot be replaced
 

@@ -21,7 +21,6 @@ from typing import Final
 
 from juneau.linux.user import User
 from juneau.run import NAMESERVER
-from juneau.run.git_settings import CallersSettings
 from juneau.run.paths import Paths
 
 _RESOLV_CONF: Final = f"nameserver {NAMESERVER}\n"
@@ -47,15 +46,6 @@ def for_names(user: User) -> dict[str, bytes]:
         files |= _with_entry("passwd", user.uid, ":".join(map(str, fields)))
     with suppress(KeyError):
         files |= _with_entry("group", user.gid, f"{grp.getgrgid(user.gid).gr_name}:x:{user.gid}:")
-    return {name: os.fsencode(text) for name, text in files.items()}
-
-
-def for_commits(paths: Paths) -> dict[str, bytes]:
-    """Return `gitconfig` with the caller's settings for commits, if any, and the files to which it refers."""
-    settings = CallersSettings(paths)
-    if not settings.text:
-        return {}
-    files = {**settings.files, "gitconfig": f"{_read('/etc/gitconfig')}\n{settings.text}"}
     return {name: os.fsencode(text) for name, text in files.items()}
 
 

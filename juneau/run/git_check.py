@@ -5,9 +5,9 @@ in a Git directory that it may write, and the hooks and configuration of a repos
 writable directory. `git status` even enters such a repository by itself, if the index lists it as a
 submodule.
 
-So `GitCheck` records the repositories in the writable directories before the command starts, and compares
-them when the sandbox's last process has ended. It deletes nothing: a file is renamed, and a configuration is
-then written again without its new settings that might run a program.
+So `GitCheck` records what `git_sources` names before the command starts, with each symbolic link on the way,
+and compares it when the sandbox's last process has ended. It deletes nothing: a file or link is renamed, and
+a configuration is then written again without its new settings that might run a program.
 
 Both searches are complete, because the command could use up any limit with empty directories.
 """
@@ -18,17 +18,18 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-from juneau.run import git, git_config
-from juneau.run.paths import Paths, links_in, read_untrusted
+from juneau.run import RunError, git
+from juneau.run.git_config import Setting, as_file, content_of
+from juneau.run.git_sources import Sources, hooks_in
+from juneau.run.paths import Paths, links_in
 
 _LONGEST_DIRECTORY: Final = 3800
 """In a directory with a longer path, the path of a hook might exceed PATH_MAX."""
-_LARGEST_FILE: Final = 1 << 20
 _STEPS: Final = {
     "rebase-merge/git-rebase-todo": rb"(?m)^\s*(x|exec)\s",
     "rebase-merge/strategy": rb"/",
@@ -38,8 +39,6 @@ _STEPS: Final = {
 program. A merge strategy with a slash is the path of a program.
 """
 
-_Stamp: TypeAlias = tuple[int, ...]
-
 
 class Report(NamedTuple):
     lines: list[str]
@@ -48,28 +47,31 @@ class Report(NamedTuple):
 
 
 class GitCheck:
-    def __init__(self, paths: Paths, opened: Collection[Path]) -> None:
-        """Record the repositories that the command can change. `opened` has the real paths of --allow-write.
-        If the user has named a repository's hooks there, they are left alone.
+    def __init__(self, paths: Paths, opened: Collection[Path], sources: Sources) -> None:
+        """Record what Git would obey. `opened` has the real paths of --allow-write. If the user has named a
+        configuration or a directory of hooks there, it is left alone.
         """
         self._paths = paths
         self._opened = opened
+        self._sources = sources
         self._done: list[str] = []
         self._failures: list[str] = []
-        self._stamps: dict[Path, _Stamp] = {}
-        self._settings: dict[Path, set[git_config.Line]] = {}
+        self._stamps: dict[Path, tuple[int, ...]] = {}
+        """The stamps of the links and of the files to which they lead, by paths with real directories."""
+        self._contents: dict[Path, bytes] = {}
+        self._hard_linked: set[Path] = set()
+        """The files with a further name, through which the command may write although this one is closed."""
         self._users_repositories: set[Path] = set()
         with ExitStack() as self._undo:
-            directories, trees = self._search()
-            self._old_directories = set(directories)
-            for directory in directories:
+            self._old_directories, trees = self._search()
+            self._record(sources.configs, [])
+            for directory in self._old_directories:
                 with self._reporting(directory):
                     self._record_directory(directory)
             for tree in trees:
                 with self._reporting(tree):
-                    self._users_repositories.add(git.config_of(tree).parent)
-                    for hooks in git.configured_hooks(tree):
-                        self._record_hooks(hooks)
+                    self._users_repositories.add(git.main_of(tree))
+                    self._record_directory(git.directory_of(tree), [tree])
 
     def finish(self, paths: Paths) -> Report:
         """Disable what is new. Call this as the command's user, when no process of the sandbox is left.
@@ -79,45 +81,53 @@ class GitCheck:
         self._failures.clear()
         with ExitStack() as self._undo:
             directories, trees = self._search()
-            for directory in directories:
+            for config in self._sources.configs:
+                with self._reporting(config):
+                    self._check_config(config)
+            # The user may repair a Git directory that the command has made incomplete.
+            for directory in dict.fromkeys(self._old_directories + directories):
                 with self._reporting(directory):
                     self._check_directory(directory)
             # An old repository without a working tree may be a file of the project, with anyone's settings.
-            trusted = self._users_repositories | (set(directories) - self._old_directories)
+            trusted = self._users_repositories | (set(directories) - set(self._old_directories))
             for tree in trees:
                 with self._reporting(tree):
                     self._check_pointer(tree, trusted)
-                    for hooks in git.configured_hooks(tree):
-                        self._check_hooks(hooks)
-        return Report(self._done + self._failures, is_complete=not self._failures)
+                    self._check_directory(git.directory_of(tree), [tree])
+        return Report(self._done + list(dict.fromkeys(self._failures)), is_complete=not self._failures)
 
     @contextmanager
     def _reporting(self, place: str | Path) -> Iterator[None]:
         """Report an error, so that one place cannot keep the others from being checked."""
         try:
             yield
-        except (OSError, RecursionError) as error:  # `realpath` follows a chain of links by recursion
+        except (OSError, RunError, RecursionError) as error:  # `realpath` follows links by recursion
             cause = getattr(error, "strerror", error)
             self._failures.append(f"cannot check {str(place)[:300]!r}: {cause} (do not run Git there)")
 
-    def _record_directory(self, directory: Path) -> None:
-        configs = git.configs_in(directory)
-        self._stamps |= {path: _stamp(path) for path in (*configs, *(directory / name for name in _STEPS))}
-        self._record_hooks(directory / "hooks")
-        for path in configs:
-            with suppress(OSError):
-                self._settings[path] = set(git_config.lines(os.fsdecode(_read(path))))
+    def _record_directory(self, directory: Path, trees: Iterable[Path] = ()) -> None:
+        others = [directory / name for name in _STEPS]
+        for hooks in self._sources.hooks_of(directory, trees):
+            others += [hooks, *hooks_in(hooks)]
+        self._record([*self._sources.configs_of(directory)], others)
 
-    def _record_hooks(self, hooks: Path) -> None:
-        self._stamps |= {path: _stamp(path) for path in (hooks, *git.hooks_in(hooks))}
+    def _record(self, configs: list[Path], others: list[Path]) -> None:
+        for path in configs + others:
+            real = Path(os.path.realpath(path))
+            self._stamps |= {entry: _stamp(entry) for entry in (*links_in(path), real)}
+            if os.path.isfile(real) and real.stat().st_nlink > 1:
+                self._hard_linked.add(real)
+            if path in configs:
+                self._contents[real] = content_of(real)
 
     def _search(self) -> tuple[list[Path], list[Path]]:
-        """Return the writable Git directories, and the tops of the working trees that are in or around a
-        writable directory.
+        """Return the Git directories and the tops of the working trees that are in or around a writable
+        directory. Templates count as the former, and so do the places where `git init` would make the latter:
+        a directory with any `.git`, and a writable directory outside a repository.
         """
         roots = sorted(filter(self._paths.is_writable, self._paths))
-        directories = []
-        trees = [top for root in roots for top in git.tops(root.parent)]
+        directories = [each for root in roots for each in root.parents if git.is_directory(each)]
+        trees = [top for root in roots for top in git.tops(root) or [root]]
         mounts = set(map(str, self._paths))
         waiting = [*map(str, reversed(roots))]  # an outer one comes first, because it may have to be unlocked
         while waiting:
@@ -128,7 +138,7 @@ class GitCheck:
                 trees.append(Path(name))
             if git.is_directory(name):
                 directories.append(Path(name))
-        return directories, list(dict.fromkeys(trees))
+        return directories + self._sources.templates, list(dict.fromkeys(trees))
 
     def _subdirectories(self, name: str) -> list[str]:
         if len(os.fsencode(name)) > _LONGEST_DIRECTORY:
@@ -152,49 +162,46 @@ class GitCheck:
         self._undo.callback(_restore_mode, directory, found.st_mode)
         return True
 
-    def _check_directory(self, directory: Path) -> None:
-        commondir = directory / "commondir"
+    def _check_directory(self, directory: Path, trees: Iterable[Path] = ()) -> None:
+        commondir = self._without_new_links(directory) / "commondir"
         if os.path.lexists(commondir) and not _is_of_worktree(commondir):
             self._disable(commondir, "it makes Git use the settings of another directory")
-        for name in git.CONFIGS:
-            self._check_config(directory / name)
-        for included in git.configs_in(directory)[len(git.CONFIGS) :]:  # only the user's includes are left
-            self._check_config(included)
-        self._check_hooks(directory / "hooks")
+        for config in self._sources.configs_of(
+            directory
+        ):  # the check of each leaves only the user's includes
+            self._check_config(config)
+        for hooks in self._sources.hooks_of(directory, trees):
+            if self._without_new_links(hooks) not in self._opened:
+                for hook in filter(None, map(self._written_file, hooks_in(hooks))):
+                    self._disable(hook, "Git would run this hook")
         for name, pattern in _STEPS.items():
-            if self._is_changed(directory / name) and not _lacks(directory / name, pattern):
-                self._disable(directory / name, "Git would run a program when it continues")
+            steps = self._written_file(directory / name)
+            if steps and not _lacks(steps, pattern):
+                self._disable(steps, "Git would run a program when it continues")
 
-    def _check_config(self, path: Path) -> None:
-        if not self._is_changed(path):
+    def _check_config(self, config: Path) -> None:
+        real = self._written_file(config)
+        if real is None:
             return
         try:
-            mode = stat.S_IMODE(path.lstat().st_mode)
-            lines = list(git_config.lines(os.fsdecode(_read(path))))
-        except OSError:
-            self._disable(path, "juneau cannot read these settings of Git")
+            new = self._sources.reader.settings(real, _read(real))
+            old = set(self._sources.reader.settings(real, self._contents.get(real, b"")))
+        except (OSError, RunError):
+            self._disable(real, "juneau cannot read these settings of Git")
             return
-        old = self._settings.get(path, set())
-        kept = []
-        is_header_kept = True
-        for line in lines:
-            is_kept = line in old or line.is_harmless or self._is_own_worktree(path, line)
-            if line.is_header:
-                is_header_kept = is_kept
-            if is_kept and is_header_kept:  # without its header, a line would join the section before
-                kept.append(line)
-        if kept != lines and self._disable(path, "the new file lacks the settings that might run a program"):
-            with open(path, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-                file.write(os.fsencode("".join(line.text for line in kept)))
+        kept = [each for each in new if each in old or each.is_harmless or self._is_own_tree(config, each)]
+        mode = stat.S_IMODE(real.stat().st_mode)
+        if kept != new and self._disable(real, "the new file lacks the settings that might run a program"):
+            with open(real, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+                file.write(as_file(kept))
 
-    def _is_own_worktree(self, config: Path, line: git_config.Line) -> bool:
-        """Return whether the line is the `core.worktree` of a submodule. With any other directory there,
+    def _is_own_tree(self, config: Path, setting: Setting) -> bool:
+        """Return whether this is the `core.worktree` of a submodule. With any other directory there,
         `git checkout` would write to files that the command cannot reach.
         """
-        key, value = line.setting
-        if (line.section, key) != ("core", "worktree") or not re.fullmatch(r"\.\./[\w./@+-]+", value):
+        if setting.key != "core.worktree" or not (setting.value or "").startswith("../"):
             return False
-        tree = config.parent / value
+        tree = config.parent / str(setting.value)
         return not links_in(tree) and self._paths.is_writable(Path(os.path.realpath(tree)))
 
     def _check_pointer(self, tree: Path, trusted: Collection[Path]) -> None:
@@ -205,42 +212,47 @@ class GitCheck:
         target = git.named_directory(tree)
         # A link of /proc, such as /proc/self/cwd, leads Git to another place than us.
         is_ambiguous = any(link.is_relative_to("/proc") for link in links_in(target))
-        if is_ambiguous or (git.is_directory(target) and git.config_of(tree).parent not in trusted):
+        if is_ambiguous or (os.path.isdir(target) and git.main_of(tree) not in trusted):
             self._disable(pointer, "it makes Git use the settings of another repository")
 
-    def _check_hooks(self, hooks: Path) -> None:
-        if os.path.islink(hooks) and _stamp(hooks)[:2] != self._stamps.get(hooks, ())[:2]:
-            self._disable(hooks, "Git would run the hooks there")
-        if Path(os.path.realpath(hooks)) in self._opened:
-            return
-        for path in git.hooks_in(hooks):
-            if self._is_changed(path):
-                self._disable(path, "Git would run this hook")
+    def _without_new_links(self, path: Path) -> Path:
+        """Disable the first symbolic link of the command on the way to `path`. Then return the real path."""
+        for link in links_in(path):
+            if self._is_changed(link) and self._disable(link, "Git would follow this link"):
+                break
+        return Path(os.path.realpath(path))
 
-    def _is_changed(self, path: Path) -> bool:
-        return _stamp(path) not in ((), self._stamps.get(path))
+    def _written_file(self, path: Path) -> Path | None:
+        """Return the real path of the file that Git would open, if the command may have written it."""
+        real = self._without_new_links(path)
+        return real if os.path.exists(path) and self._is_changed(real) and self._may_disable(real) else None
 
-    def _disable(self, path: Path, reason: str) -> bool:
-        """Rename the file, unless the command cannot have written it, or the user has opened it on purpose.
-        Return whether it was renamed.
-        """
-        parent = Path(os.path.realpath(path.parent))
-        entry = parent / path.name
-        if not self._paths.is_writable(parent) or entry in self._opened or _is_real_directory(entry):
+    def _is_changed(self, entry: Path) -> bool:
+        return _stamp(entry) not in ((), self._stamps.get(entry))
+
+    def _may_disable(self, entry: Path) -> bool:
+        """Return False if the command cannot have written the entry, or the user has opened it on purpose."""
+        if entry in self._opened or _is_real_directory(entry):
             return False
         # Under a new name, a hidden file would be visible in the next run. But a file loses its mount if a
         # program outside replaces it, as `git config` does.
-        if entry in self._paths and not (path in self._stamps and self._is_changed(path)):
+        if entry in self._paths and not (entry in self._stamps and self._is_changed(entry)):
             return False
-        new_name = f"{path.name}.untrusted-{os.urandom(4).hex()}"
+        return self._paths.is_writable(entry.parent) or entry in self._hard_linked
+
+    def _disable(self, entry: Path, reason: str) -> bool:
+        """Rename the file or link, whose directory must be a real path. Return whether it was renamed."""
+        if not self._may_disable(entry):
+            return False
+        new_name = f"{entry.name[:50]}.untrusted-{os.urandom(4).hex()}"
         try:
-            self._unlock(parent, os.W_OK | os.X_OK)
-            os.rename(path, parent / new_name)
+            self._unlock(entry.parent, os.W_OK | os.X_OK)
+            os.rename(entry, entry.with_name(new_name))
         except OSError as error:
-            self._failures.append(f"cannot disable {str(path)!r}: {error.strerror} (do not run Git there)")
+            self._failures.append(f"cannot disable {str(entry)!r}: {error.strerror} (do not run Git there)")
             return False
         self._done.append(
-            f"renamed {str(path)!r}, which the command may have written, to {new_name!r}: {reason}"
+            f"renamed {str(entry)!r}, which the command may have written, to {new_name!r}: {reason}"
         )
         return True
 
@@ -256,7 +268,7 @@ def _is_of_worktree(commondir: Path) -> bool:
     repository = commondir.parent.parent.parent
     try:
         named = os.fsdecode(_read(commondir)).rstrip("\r\n").removesuffix("/")
-    except OSError:
+    except (OSError, RunError):
         return False
     is_in_place = commondir.parent.parent.name == "worktrees" and git.is_directory(repository)
     return is_in_place and named in ("../..", str(repository))
@@ -265,28 +277,23 @@ def _is_of_worktree(commondir: Path) -> bool:
 def _lacks(path: Path, pattern: bytes) -> bool:
     try:
         return not re.search(pattern, _read(path))
-    except OSError:
+    except (OSError, RunError):
         return False
 
 
 def _read(path: Path) -> bytes:
-    """Return the whole content of a regular file. Raise OSError for anything else, and for a large file."""
-    found = path.lstat()
-    if not stat.S_ISREG(found.st_mode) or found.st_size > _LARGEST_FILE:
+    """Return the whole content of a regular file. Raise OSError or RunError for anything else."""
+    if not stat.S_ISREG(path.lstat().st_mode) or not os.access(path, os.R_OK):
         raise OSError
-    return read_untrusted(path, _LARGEST_FILE)
+    return content_of(path)
 
 
-def _stamp(path: Path) -> _Stamp:
-    """Return numbers that change when the file is written or replaced, or () if it is missing. For a symbolic
-    link, the first two are those of the link, and the others those of its target.
-    """
-    stamp: _Stamp = ()
+def _stamp(entry: Path) -> tuple[int, ...]:
+    """Return numbers that change when the file or link is written or replaced, or () if it is missing."""
     with suppress(OSError):
-        for follows in (False, True):
-            found = os.stat(path, follow_symlinks=follows)
-            stamp += found.st_ino, found.st_ctime_ns  # no process can set the ctime
-    return stamp
+        found = entry.lstat()
+        return found.st_ino, found.st_ctime_ns  # no process can set the ctime
+    return ()
 
 
 def _restore_mode(directory: str | Path, mode: int) -> None:

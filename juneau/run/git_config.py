@@ -1,26 +1,31 @@
-"""Tells the lines of a Git configuration that cannot run a program from those that might.
+"""Lets Git read a file of settings, and tells the settings that cannot run a program from those that might.
 
-Git has many settings that name a program, and gains more. So a line counts as harmless only if it is written
-in the plain form that Git itself writes, and its key is on a list.
+The command may have written the file. So Git gets only its content, on stdin. It runs outside any repository
+and without the caller's variables, so that it has no settings of its own and follows no include.
+
+Git has many settings that name a program, and gains more. So only those on a list count as harmless.
 """
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
-_LINE: Final = re.compile(r"(?:[^\n]*\\\r?\n)*[^\n]*\n?")
-"""A line, with the lines that a backslash at its end may join to it."""
-_HEADER: Final = re.compile(r'[ \t]*\[([\w-]+)(?: "[^"\\\n]*")?\][ \t]*\r?\n?', re.ASCII)
-_SETTING: Final = re.compile(r"[ \t]*([\w-]+)[ \t]*(?:=([^\\\n]*))?\r?\n?", re.ASCII)
-_COMMENT: Final = re.compile(r"[ \t]*(?:[#;][^\n]*)?\r?\n?")
-_BLANK: Final = "\ufeff \t\r\n"
+from juneau.linux.user import User
+from juneau.run import RunError
+from juneau.run.paths import SYSTEM_PATH, Paths, read_untrusted
+
+_LARGEST_FILE: Final = 1 << 24
+_TIMEOUT_S: Final = 10
 _HARMLESS: Final = {
     "branch": "remote pushremote merge rebase description vscode-merge-base gh-merge-base",
     "core": "repositoryformatversion filemode bare logallrefupdates ignorecase precomposeunicode symlinks"
     " autocrlf eol longpaths quotepath sparsecheckout sparsecheckoutcone",
-    "extensions": "objectformat refstorage worktreeconfig partialclone relativeworktrees",
+    "extensions": "objectformat worktreeconfig partialclone relativeworktrees",
     "advice": "detachedhead",
     "commit": "gpgsign",
     "gc": "auto",
@@ -36,37 +41,85 @@ _HARMLESS: Final = {
 """The keys that name no program, by section. `git init`, `clone`, `push -u` and `submodule` write them."""
 
 
-class Line(NamedTuple):
-    header: str
-    """The header of the line's section as it is written, such as `[remote "origin"]`."""
-    text: str
+class Setting(NamedTuple):
+    key: str
+    """The key as Git lists it, such as `remote.Origin.url`. Only the subsection may have capital letters."""
+    value: str | None
 
     @property
-    def is_header(self) -> bool:
-        return bool(self.header) and self.text.strip(_BLANK) == self.header
-
-    @property
-    def section(self) -> str:
-        found = _HEADER.fullmatch(self.header)
-        return found[1].lower() if found else ""
-
-    @property
-    def setting(self) -> tuple[str, str]:
-        """The key in lower case and the value as it is written, or two empty strings for any other line."""
-        found = _SETTING.fullmatch(self.text)
-        return (found[1].lower(), (found[2] or "").strip(" \t\r")) if found else ("", "")
+    def name(self) -> str:
+        """The key without its subsection, such as `remote.url`."""
+        return re.sub(r"\..*\.", ".", self.key)
 
     @property
     def is_harmless(self) -> bool:
-        if _HEADER.fullmatch(self.text) or _COMMENT.fullmatch(self.text):
-            return True
-        return self.setting[0] in _HARMLESS.get(self.section, "").split()
+        if self.key == "extensions.refstorage":  # any other value can name another repository
+            return self.value in ("files", "reftable")
+        section, _, variable = self.name.partition(".")
+        return variable in _HARMLESS.get(section, "").split()
 
 
-def lines(config: str) -> Iterator[Line]:
-    """Yield the lines of a configuration. Their texts, joined, are the configuration."""
-    header = ""
-    for text in filter(None, _LINE.findall(config)):
-        if text.lstrip(_BLANK).startswith("["):
-            header = text.strip(_BLANK)
-        yield Line(header, text)
+class Reader:
+    def __init__(self, paths: Paths, user: User) -> None:
+        """Choose a Git that the command cannot change, preferably the system's. Root runs it as `user`."""
+        directories = dict.fromkeys([*SYSTEM_PATH.split(":"), *os.get_exec_path()])
+        found = [Path(each, "git") for each in directories if os.path.isabs(each)]
+        self.programs = [each for each in found if os.path.isfile(each) and not paths.can_change(each)]
+        self._ids: Any = {} if os.geteuid() else {"user": user.uid, "group": user.gid, "extra_groups": []}
+        self._known: dict[bytes, list[Setting]] = {b"": []}
+
+    def values(self, config: Path, name: str) -> list[str]:
+        """Return all values in the file for this `Setting.name`, except empty ones. Raises RunError."""
+        content = content_of(config)
+        if name.partition(".")[2].encode() not in content.lower():  # so most files need no process
+            return []
+        return [each.value for each in self.settings(config, content) if each.name == name and each.value]
+
+    def settings(self, config: Path, content: bytes) -> list[Setting]:
+        """Return the settings in `content`, which is from the file `config`. Raises RunError."""
+        if content not in self._known:
+            try:
+                listing = os.fsdecode(self._list(content))
+            except (OSError, subprocess.SubprocessError) as error:
+                raise RunError(f"read Git's settings in {str(config)!r}: {error}") from None
+            entries = [each.partition("\n") for each in listing.split("\0")[:-1]]
+            self._known[content] = [Setting(key, value if has else None) for key, has, value in entries]
+        return self._known[content]
+
+    def _list(self, content: bytes) -> bytes:
+        if not self.programs:
+            raise OSError("git not found outside the writable directories (apt install git)")
+        command = [str(self.programs[0]), "--no-pager", "config", "--file=-", "--no-includes", "--list", "-z"]
+        env = {"GIT_CONFIG_NOSYSTEM": "1", "GIT_DIR": os.devnull}
+        options = {"env": env, "cwd": "/", "timeout": _TIMEOUT_S, **self._ids}
+        done = subprocess.run(command, input=content, capture_output=True, check=False, **options)
+        if done.returncode:
+            raise OSError(f"Git says {done.stderr.decode(errors='replace').strip()!r} (correct the file)")
+        return bytes(done.stdout)
+
+
+def content_of(path: Path) -> bytes:
+    """Return the content of a regular and readable file, or else nothing. Raises RunError if it is huge."""
+    try:
+        is_regular = os.path.isfile(path)
+        content = read_untrusted(Path(os.path.realpath(path)), _LARGEST_FILE + 1) if is_regular else b""
+    except OSError:
+        return b""
+    if len(content) > _LARGEST_FILE:
+        raise RunError(f"read Git's file {str(path)!r}: it is larger than 16 MiB (remove it)")
+    return content
+
+
+def as_file(settings: Iterable[Setting]) -> bytes:
+    """Return the content of a file with these settings."""
+    lines = []
+    for key, value in [each for each in settings if "." in each.key]:  # Git ignores a key without a section
+        section, _, rest = key.partition(".")
+        subsection, has_subsection, variable = rest.rpartition(".")
+        lines.append(f"[{section} {_quoted(subsection)}]\n" if has_subsection else f"[{section}]\n")
+        lines.append(f"\t{variable}\n" if value is None else f"\t{variable} = {_quoted(value)}\n")
+    return os.fsencode("".join(lines))
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'

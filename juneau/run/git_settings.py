@@ -6,57 +6,51 @@ copy of its own with only those settings, so that Git itself evaluates the condi
 
 from __future__ import annotations
 
-import os
-import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from juneau.run import git, git_config
+from juneau.run.git_config import Setting, as_file, content_of
+from juneau.run.git_sources import Sources, in_xdg
 from juneau.run.paths import Paths, callers_home, links_in
 
 _MOST_FILES: Final = 50
-_PATH: Final = re.compile(r'"([^"]*)"|([^#;]*)')
 
 
 class CallersSettings:
-    def __init__(self, paths: Paths) -> None:
+    def __init__(self, paths: Paths, sources: Sources) -> None:
         self._paths = paths
-        self.files: dict[str, str] = {}
-        """The files to which `text` refers, by their names in the sandbox's /etc."""
-        self.text = self._ignoring(Path(callers_home(), ".config/git/ignore"))
-        """The settings, in the format of Git's configuration."""
-        self.text += "".join(map(self._filtered, git.callers_configs()))
+        self._sources = sources
+        self.files: dict[str, bytes] = {}
+        """The files of the sandbox's /etc by name: `gitconfig`, and those to which it refers."""
+        settings = [*self._ignoring(in_xdg("ignore"))]
+        for config in (in_xdg("config"), Path(callers_home(), ".gitconfig")):
+            settings += self._filtered(config)
+        if settings:
+            self.files["gitconfig"] = content_of(Path("/etc/gitconfig")) + b"\n" + as_file(settings)
 
-    def _filtered(self, config: Path) -> str:
-        text = ""
-        for line in git_config.lines(self._read(config)):
-            key, value = line.setting
-            if line.header.lower() == "[user]" and key in ("name", "email"):
-                text += f"[user]\n\t{key} = {value}\n"
-            elif (line.section, key) == ("core", "excludesfile"):
-                text += self._ignoring(_path(value, Path.cwd()))
-            elif line.section in ("include", "includeif") and key == "path" and len(self.files) < _MOST_FILES:
-                name = self._add("")  # counted before its own includes, which may form a cycle
-                self.files[name] = self._filtered(_path(value, config.parent))
-                text += f"{line.header}\n\tpath = /etc/{name}\n"
-        return text
+    def _filtered(self, config: Path) -> Iterator[Setting]:
+        for setting in self._sources.reader.settings(config, self._read(config)):
+            is_include = setting.name in ("include.path", "includeif.path")
+            if setting.key in ("user.name", "user.email"):
+                yield setting
+            elif setting.key == "core.excludesfile" and setting.value:
+                yield from self._ignoring(self._sources.expanded(setting.value)[0])
+            elif is_include and setting.value and len(self.files) < _MOST_FILES:
+                name = self._add(b"")  # counted before its own includes, which may form a cycle
+                included = config.parent / self._sources.expanded(setting.value)[0]
+                self.files[name] = as_file(self._filtered(included))
+                yield Setting(setting.key, f"/etc/{name}")
 
-    def _ignoring(self, patterns: Path) -> str:
-        text = self._read(patterns)
-        return f"[core]\n\texcludesFile = /etc/{self._add(text)}\n" if text else ""
+    def _ignoring(self, patterns: Path) -> Iterator[Setting]:
+        if content := self._read(patterns):
+            yield Setting("core.excludesfile", f"/etc/{self._add(content)}")
 
-    def _add(self, text: str) -> str:
+    def _add(self, content: bytes) -> str:
         name = f"gitconfig-{len(self.files)}"
-        self.files[name] = text
+        self.files[name] = content
         return name
 
-    def _read(self, path: Path) -> str:
+    def _read(self, path: Path) -> bytes:
         """A link that the command can write may lead to any secret, so it counts as an empty file."""
-        return "" if any(map(self._paths.is_writable, links_in(path))) else git.text_of(path)
-
-
-def _path(value: str, start: Path) -> Path:
-    found = _PATH.match(value)
-    assert found is not None, "the pattern matches an empty text"
-    name = found[1] or (found[2] or "").strip()
-    return Path(callers_home(), name[2:]) if name.startswith("~/") else start / os.path.expanduser(name)
+        return b"" if any(map(self._paths.is_writable, links_in(path))) else content_of(path)

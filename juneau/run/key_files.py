@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from juneau.run import RunError, git, say
+from juneau.run.git_sources import Sources
 from juneau.run.paths import SYSTEM, Paths, read_untrusted
 
 if TYPE_CHECKING:
@@ -26,10 +27,11 @@ _LARGEST_SETTINGS: Final = 1 << 16
 _SEARCH_S: Final = 5
 
 
-def check(keys: Keys, paths: Paths, profiles: Sequence[Path]) -> None:
+def check(keys: Keys, paths: Paths, profiles: Sequence[Path], sources: Sources) -> None:
     """Raise RunError if a file that often has keys would show the command one. The message has the remedy."""
+    directories = [each for top in git.tops(Path.cwd()) for each in git.directories(top)]
     git_configs = [
-        Path(os.path.realpath(config)) for top in git.tops(Path.cwd()) for config in git.all_configs(top)
+        Path(os.path.realpath(config)) for each in directories for config in sources.configs_of(each)
     ]
     variables: dict[str, None] = {}
     found: dict[Path, str] = {}
@@ -40,7 +42,7 @@ def check(keys: Keys, paths: Paths, profiles: Sequence[Path]) -> None:
             if not in_file:
                 continue
             real = Path(os.path.realpath(path))
-            if any(map(paths.shows, git.stores_with(real, content))):
+            if any(map(paths.shows, git.stores_with(real, content, sources.reader))):
                 problem = f"the command could read the key of {' and '.join(in_file)} in Git's copy of"
                 remedy = "Git keeps what was once added, so use a new key"
                 raise RunError(keys.without_keys(f"{problem} {_for_shell(real)} ({remedy})"))

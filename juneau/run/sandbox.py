@@ -7,7 +7,7 @@ launcher reads no packet and nothing from a terminal.
 It also leads the command's session, as a shell would. If the command led it, its process group would be
 orphaned, and the kernel would ignore Ctrl-Z.
 
-It outlives the sandbox, even if the main process is killed. So it runs the `git_check` at the end.
+It outlives the sandbox, even if the main process is killed. So it has a child run the `git_check` at the end.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ class Sandbox:
     ) -> None:
         """`report` is a file that gets the report of `GitCheck` as JSON, if the command has started."""
         self._report = report
-        self._git_check: GitCheck | None = None
         self._has_started = False
         self._confinement = confinement
         self._command = command
@@ -61,6 +60,7 @@ class Sandbox:
         self._sockets = sockets
         self._namespaces: dict[str, int] = {}
         self._undo = ExitStack()
+        self._at_exit = ExitStack()
         self._env: Mapping[str, str] = {}
         self._terminal: int | None = None
         """The slave descriptor of the session's controlling terminal, or None if it has none."""
@@ -82,17 +82,19 @@ class Sandbox:
             self._close_inherited()
             self._main = pidfd_open(os.getppid())
             # Meanwhile, the main process loads the gateway.
-            self._git_check = GitCheck(self._confinement.with_home(), self._confinement.opened)
+            confinement = self._confinement
+            check = GitCheck(confinement.with_home(), confinement.opened, confinement.git)
             with self._undo:
                 self._wait([self._channel])
                 message, fds = receive(self._channel)
                 protected, files, self._env = message
                 for path in protected:
-                    self._confinement.protect(Path(path))
+                    confinement.protect(Path(path))
+                self._fork_checker(check)
                 try:
                     self._make(dict(zip(files, fds, strict=True)))
                 except OSError as error:
-                    raise RunError(advice.for_bubblewrap(self._confinement.bwrap, error)) from error
+                    raise RunError(advice.for_bubblewrap(confinement.bwrap, error)) from error
                 try:
                     self._connect(offload)
                 except OSError as error:
@@ -109,22 +111,37 @@ class Sandbox:
             send(self._channel, {"error": f"make the sandbox: {error!r}"})
         finally:
             try:
-                self._check_git()
+                self._at_exit.close()
             finally:
                 os._exit(0)
 
-    def _check_git(self) -> None:
-        """Run the check as the command's user. All processes of the sandbox have ended by now."""
-        if self._git_check is None or not self._has_started:
+    def _fork_checker(self, check: GitCheck) -> None:
+        """Fork the process that finishes the check as the command's user, when the sandbox has ended.
+
+        The check starts Git. We could not, because our later children belong to the sandbox's PID namespace.
+        """
+        ours, theirs = pair()
+        if pid := os.fork():
+            theirs.close()
+            self._at_exit.callback(os.waitpid, pid, 0)
+            self._at_exit.callback(lambda: send(ours, self._has_started))
             return
-        paths = self._confinement.with_home()
-        if "owner" not in self._namespaces:
-            # Not the inner ones: `reveal` would cover a directory above them that the command has closed.
-            outer = [each for each in paths if not any(map(paths.is_writable, each.parents))]
-            privileges.reveal(list(filter(paths.is_writable, outer)), self._confinement.user)
-            self._confinement.user.become()
-        with open(self._report, "w") as file:
-            json.dump(self._git_check.finish(paths), file)
+        try:
+            os.setsid()  # we may get the signals of the command's terminal
+            for each in (ours, self._channel, self._sockets):
+                each.close()
+            paths = self._confinement.with_home()
+            if not os.geteuid():
+                # Not the inner ones: `reveal` would cover a directory above them that the command has closed.
+                outer = [each for each in paths if not any(map(paths.is_writable, each.parents))]
+                privileges.reveal(list(filter(paths.is_writable, outer)), self._confinement.user)
+                self._confinement.user.become()
+            has_started, _ = receive(theirs)
+            if has_started:
+                with open(self._report, "w") as file:
+                    json.dump(check.finish(paths), file)
+        finally:
+            os._exit(0)
 
     def _close_inherited(self) -> None:
         """Replace the descriptors that came from the caller with /dev/null, so that the other end of a pipe

@@ -97,7 +97,7 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         hints += more_hints
         git_hints = [*advice.for_commits(confinement)]
         if network.keys:
-            key_files.check(network.keys, confinement.paths, confinement.profiles)
+            key_files.check(network.keys, confinement.paths, confinement.profiles, confinement.git)
             confinement.warnings += _unreadable_authorities()
         advice.check_hidden(confinement)  # the guard would deny us the index
         if network.keys or network.proxies.addresses:

@@ -47,7 +47,7 @@ def shell(tmp_path, monkeypatch, require_programs):
     (tmp_path / "home").mkdir()
     (tmp_path / "home/.gitconfig").write_text(config)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "home/.gitconfig"))
-    monkeypatch.setattr(git, "callers_home", lambda: tmp_path / "home")
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
     return lambda script: subprocess.check_output(["sh", "-ec", script], text=True)
 
@@ -129,7 +129,9 @@ def test_the_index_is_read_as_git_reads_it(init, option, shell):
     shell(f"INIT={init}; {START}; {make}; git add -A; touch new; git add -N new; git update-index {option}")
     os.chdir("main")
     tracked = [*shell("git ls-files").split(), "sub"]
-    assert [name for name in [*tracked, "su", "other"] if git.is_tracked(Path(name).absolute())] == tracked
+    reader = confined().git.reader
+    asked = [*tracked, "su", "other"]
+    assert [name for name in asked if git.is_tracked(Path(name).absolute(), reader)] == tracked
 
 
 @pytest.mark.parametrize("init", ["", "--object-format=sha256"])
@@ -148,14 +150,14 @@ def test_a_key_in_gits_copy_of_a_hidden_file_stops_the_run(shell, monkeypatch, i
     keys.read()
     shell(f"INIT={init}; {START}; echo API_KEY=$API_KEY >.env")
     os.chdir("main")
-    key_files.check(keys, confined().paths, [])  # Git has only the version without the key
+    key_files.check(keys, confined().paths, [], confined().git)  # Git has only the version without the key
 
     assert shell(f"{step}; git show {revision}:.env") == "API_KEY=the-real-key\n"
     with pytest.raises(RunError, match=r"could read the key of API_KEY in Git's copy of \.env"):
-        key_files.check(keys, confined().paths, [])
+        key_files.check(keys, confined().paths, [], confined().git)
 
     os.chdir("sub")  # from here, the command sees neither the file nor the repository
-    key_files.check(keys, confined().paths, [])
+    key_files.check(keys, confined().paths, [], confined().git)
 
 
 @pytest.mark.parametrize("place", ["main", "main/sub"])

@@ -84,7 +84,8 @@ PLANTED = {
 
 @pytest.fixture
 def env(tmp_path):
-    return {"PATH": "/usr/bin:/bin", "RAN": str(tmp_path / "writable/ran"), **IDENTITY}
+    places = {"HOME": str(tmp_path / "writable"), "RAN": str(tmp_path / "writable/ran")}
+    return {"PATH": "/usr/bin:/bin", **places, **IDENTITY}
 
 
 @pytest.fixture
@@ -94,6 +95,7 @@ def shell(tmp_path, monkeypatch, require_programs, env):
     for name in ("project", "writable"):
         (tmp_path / name).mkdir()
     monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("HOME", env["HOME"])
 
     def run(script, check=True):
         command = ["sh", "-ec", FUNCTIONS + script]
@@ -106,7 +108,7 @@ def shell(tmp_path, monkeypatch, require_programs, env):
 def checked(shell, script, **files):
     """Run the script in place of a confined command that may commit, and return the report."""
     confinement = Confinement(Files(**{"writable": [Path(".git")], **files}), [], unix_sockets=False)
-    check = GitCheck(confinement.paths, confinement.opened)
+    check = GitCheck(confinement.paths, confinement.opened, confinement.git)
     shell(script)
     return check.finish(confinement.paths)
 
@@ -172,7 +174,7 @@ class TestInTheSandbox:
     @pytest.fixture
     def project(self, cwd, env):
         subprocess.run(["sh", "-ec", f"chown 0 .; {START}; chown -R {UID} ."], cwd=cwd, env=env, check=True)
-        return [f"--env={name}={value}" for name, value in env.items()]
+        return [f"--env={name}={value}" for name, value in env.items() if name != "HOME"]
 
     def test_a_commit_needs_the_option_that_juneau_names(self, caller, project):
         done = caller.run(*project, "sh", "-c", COMMIT)

@@ -308,7 +308,7 @@ def test_the_time_for_reading_files_counts_towards_the_limit_of_the_search(tmp_p
     read = []  # each file takes a second
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(key_files, "time", SimpleNamespace(monotonic=lambda: read.count(b"settings")))
-    key_files.check(SimpleNamespace(variables_in=read.append), Paths({tmp_path: Access.READ}), [])
+    key_files.check(SimpleNamespace(variables_in=read.append), Paths({tmp_path: Access.READ}), [], None)
     assert read.count(b"settings") == 6
     assert "the search for keys in files has stopped after 5 s" in capfd.readouterr().err
 
