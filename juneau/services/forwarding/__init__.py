@@ -7,9 +7,10 @@ These modules are not public. The credential proxy's package may import them onl
 its own version of juneau.
 """
 
+from juneau.base import bounded_toml
 from juneau.base.control_characters import escape_line
 from juneau.base.outbound_proxy import Proxies
 from juneau.netstack.aio.asyncio_internals import take_unread
 
 # For the credential proxy, which imports no other internal package.
-__all__ = ["Proxies", "escape_line", "take_unread"]
+__all__ = ["Proxies", "bounded_toml", "escape_line", "take_unread"]

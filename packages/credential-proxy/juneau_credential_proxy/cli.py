@@ -11,9 +11,8 @@ from typing import Annotated, Final, NoReturn
 import typer
 from cryptography import x509
 
-from juneau.services.forwarding import escape_line
+from juneau.services.forwarding import bounded_toml, escape_line
 from juneau_credential_proxy import configuration, host_certificates, rules_file, secret_warnings
-from juneau_credential_proxy.bounded_toml import LARGEST_SECRET
 from juneau_credential_proxy.certificate_authority import CertificateAuthority, certificate_pem, key_pem
 
 _CA_CERTIFICATE: Final = "ca.crt"
@@ -140,7 +139,7 @@ def check(
     errors = [*loaded.problems, *host_certificates.expiry_warnings(expired, now)]
     if _CA_KEY in files:
         errors.append(f"{_CA_KEY}: the CA's key must stay off the cluster, so move it out of {secret}")
-    if sum(map(len, files.values())) > LARGEST_SECRET:
+    if sum(map(len, files.values())) > bounded_toml.LARGEST_FILE:
         errors.append("the files have more than the 1 MiB that Kubernetes allows for a Secret")
 
     rules = [rule for of_caller in loaded.rules.values() for rule in of_caller]

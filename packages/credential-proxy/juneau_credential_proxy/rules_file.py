@@ -9,9 +9,8 @@ from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from juneau.services.forwarding import headers
+from juneau.services.forwarding import bounded_toml, headers
 from juneau.services.forwarding.request_checks import WEBSOCKET
-from juneau_credential_proxy import bounded_toml
 from juneau_credential_proxy.path_rules import PathPattern
 
 ReadFile: TypeAlias = Callable[[str], bytes | None]

@@ -1,4 +1,4 @@
-"""Parses TOML in bounded time and memory, because all teams' files are loaded in one worker.
+"""Parses TOML in bounded time and memory: profiles of `juneau run`, and rules of the credential proxy.
 
 A limit on the size is not enough. tomllib needs about 1 kB for each table, and its cost for a dotted key
 grows with the square of that key's length: 1.5 GB for a key of 40 kB.
@@ -10,7 +10,7 @@ import re
 import tomllib
 from typing import Any, Final
 
-LARGEST_SECRET: Final = 2**20
+LARGEST_FILE: Final = 2**20
 """Kubernetes refuses a Secret with more bytes, so no file that a cluster has stored is larger."""
 _MOST_ITEMS: Final = 100_000
 """1 MiB of usual rules has about half as many."""
@@ -30,7 +30,7 @@ _END_OF_KEY: Final = re.compile("[=,\n]")
 
 def parse(content: bytes) -> dict[str, Any]:
     """Raises ValueError, whose message names the cause."""
-    if len(content) > LARGEST_SECRET:
+    if len(content) > LARGEST_FILE:
         raise ValueError("it is larger than 1 MiB")
     try:
         text = content.decode("utf-8-sig")
