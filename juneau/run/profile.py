@@ -19,7 +19,6 @@ from typing import Any, Final, NamedTuple
 
 from juneau.run.paths import callers_home
 
-_LARGEST: Final = 1 << 20
 _PATHS: Final = ("allow_read", "allow_write", "hide", "home", "capture")
 _NUMBERS: Final = ("publish", "allow_loopback", "keep_fd", "seed", "user")
 """The options whose values may also be written as integers, without quotes."""
@@ -94,20 +93,15 @@ def read(path: Path) -> dict[str, Any]:
     """Return the options in a profile, by their names in `Options`. Raises ValueError if the file cannot be
     read or parsed, or has an unknown key or a value of the wrong kind.
     """
-    import tomllib
+    from juneau.base import bounded_toml
 
     try:
         with open(path, "rb") as file:
-            content = file.read(_LARGEST + 1)
-        if len(content) > _LARGEST:
-            raise ValueError("larger than 1 MiB")
-        table = tomllib.loads(content.decode("utf-8-sig"))
+            table = bounded_toml.parse(file.read(bounded_toml.LARGEST_FILE + 1))
         return {key.replace("-", "_"): _value(key, value) for key, value in table.items()}
     except OSError as error:
         raise ValueError(f"--profile {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ValueError(f"--profile {path}: not UTF-8") from None
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise ValueError(f"--profile {path}: {error}") from None
 
 

@@ -205,10 +205,11 @@ def print_profile(tmp_path, content, *arguments):
         (b"allow = 'a.test'", "allow: write a list"),
         (b"allow = [1]", "allow: 1 is not allowed"),
         (b"learn = 'no'", "learn: write true or false"),
-        (b"allow = [", "p.toml: Invalid value"),
-        (b"\xff\xfea", "not UTF-8"),
+        (b"allow = [", "p.toml: it is not valid TOML: Invalid value"),
+        (b"\xff\xfea", "not text in UTF-8"),
         (b"allow = ['https://a.test']", "--allow: 'https://a.test'"),
         pytest.param(b"#" * (2 << 20), "larger than 1 MiB", id="large"),
+        pytest.param(b"a." * 200_000 + b"a = 1", "a dotted name with more than 16 parts", id="long key"),
     ],
 )
 def test_a_wrong_profile_is_named(tmp_path, content, cause):
