@@ -11,11 +11,10 @@ import os
 import re
 import ssl
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from juneau.run.paths import Paths, read_untrusted
+from juneau.run.paths import Paths, read_regular
 
 _BUNDLES: Final = (
     "/etc/ssl/certs/ca-certificates.crt",  # Debian, Arch, Gentoo
@@ -76,17 +75,15 @@ def without_own_authority(
         return {}, {}
     variables = [name for name in VARIABLES if name not in passed] + unseen
     bundles = BUNDLE, *machine_bundles()  # programs such as wget read no variable
-    return dict.fromkeys(bundles, b"".join(dict.fromkeys(users + of_machine()))), dict.fromkeys(
-        variables, BUNDLE
-    )
+    content = b"".join(dict.fromkeys(users + of_machine()))
+    return dict.fromkeys(bundles, content), dict.fromkeys(variables, BUNDLE)
 
 
 def _certificates(names: Iterable[str]) -> list[bytes]:
     """Return the different certificates in these files and directories. Skip what cannot be read."""
     found = []
     for path in dict.fromkeys(map(os.path.realpath, _files(names))):
-        with suppress(OSError):
-            found += _PEM.findall(read_untrusted(Path(path), _LARGEST_FILE))
+        found += _PEM.findall(read_regular(path, _LARGEST_FILE))
     return list(dict.fromkeys(each.replace(b"\r", b"") + b"\n" for each in found))
 
 

@@ -12,11 +12,10 @@ import re
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from juneau.run.paths import Paths, callers_home, links_in, read_untrusted
+from juneau.run.paths import Paths, callers_home, links_in, read_regular
 
 _TERMINAL: Final = (
     *("TERM", "TERM_PROGRAM", "TERM_PROGRAM_VERSION", "VTE_VERSION", "COLUMNS", "LINES"),
@@ -75,13 +74,10 @@ def own_terminfo(term: str, paths: Paths) -> tuple[dict[str, bytes], dict[str, s
         return {}, {}
 
     for path in _terminfo_candidates(term):
-        with suppress(OSError):
-            if path.is_file():
-                content = read_untrusted(Path(os.path.realpath(path)), _LARGEST_TERMINFO)
-                # The command of an earlier run may have planted a link to a secret.
-                if content.startswith(_TERMINFO_MAGIC):
-                    files = {str(each): content for each in _terminfo_files(_TERMINFO, term)}
-                    return files, {"TERMINFO": str(_TERMINFO)}
+        content = read_regular(path, _LARGEST_TERMINFO)
+        if content.startswith(_TERMINFO_MAGIC):  # the command of an earlier run may have linked to a secret
+            files = {str(each): content for each in _terminfo_files(_TERMINFO, term)}
+            return files, {"TERMINFO": str(_TERMINFO)}
     return {}, {}
 
 
@@ -118,9 +114,7 @@ def advice_on_activated(paths: Paths, command: Sequence[str]) -> tuple[list[str]
         needed = [prefix]
         python = prefix / "bin/python"
         installation = Path(os.path.realpath(python)).parent.parent
-        if any(
-            installation.glob("lib/python3*/os.py")
-        ):  # the command of an earlier run may have set the link
+        if any(installation.glob("lib/python3*/os.py")):  # an earlier run's command may have set the link
             needed += [installation, *links_in(python)]
         missing = [each for each in needed if not paths.shows(each)]
         named = [str(each) for each in dict.fromkeys(missing) if set(missing).isdisjoint(each.parents)]

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.run.git_config import Reader
-from juneau.run.paths import read_untrusted
+from juneau.run.paths import read_regular
 
 _LARGEST_POINTER: Final = 1 << 20
 _LARGEST_INDEX: Final = 1 << 28
@@ -77,8 +77,8 @@ def is_tracked(path: Path, reader: Reader) -> bool:
         name = os.fsencode(path.relative_to(top))
         hash_bytes = hashlib.new(_object_format(top, reader)).digest_size
         for index in (directory / "index", *directory.glob("sharedindex.*")):
-            with suppress(OSError, ValueError, IndexError, struct.error):
-                for entry in _entries(read_untrusted(index, _LARGEST_INDEX), hash_bytes):
+            with suppress(ValueError, IndexError, struct.error):
+                for entry in _entries(read_regular(index, _LARGEST_INDEX), hash_bytes):
                     if entry == name or entry.startswith(name + b"/"):
                         return True
     return False
@@ -107,11 +107,8 @@ def _object_format(top: Path, reader: Reader) -> str:
 def _has_object(store: Path, object_id: bytes) -> bool:
     if os.path.lexists(store / object_id[:1].hex() / object_id[1:].hex()):
         return True
-    for index in store.glob("pack/*.idx"):  # it lists the ids of a pack's objects as they are
-        with suppress(OSError):
-            if object_id in read_untrusted(index, _LARGEST_INDEX):
-                return True
-    return False
+    # The index of a pack lists the ids of its objects as they are.
+    return any(object_id in read_regular(index, _LARGEST_INDEX) for index in store.glob("pack/*.idx"))
 
 
 def _entries(index: bytes, hash_bytes: int) -> Iterator[bytes]:
@@ -191,9 +188,4 @@ def _real(start: Path, named: str) -> Path:
 
 def _text_of(path: Path) -> str:
     """Return a file's text as Git takes a path from it: without its line end, and up to the first NUL."""
-    try:
-        real = Path(os.path.realpath(path))
-        content = read_untrusted(real, _LARGEST_POINTER) if real.is_file() else b""
-        return os.fsdecode(content).rstrip("\r\n").partition("\0")[0]
-    except OSError:
-        return ""
+    return os.fsdecode(read_regular(path, _LARGEST_POINTER)).rstrip("\r\n").partition("\0")[0]

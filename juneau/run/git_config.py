@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.linux.user import User
 from juneau.run import RunError
-from juneau.run.paths import SYSTEM_PATH, Paths, read_untrusted
+from juneau.run.paths import SYSTEM_PATH, Paths, read_regular
 
 _LARGEST_FILE: Final = 1 << 24
 _TIMEOUT_S: Final = 10
@@ -100,11 +100,7 @@ class Reader:
 
 def content_of(path: Path) -> bytes:
     """Return the content of a regular and readable file, or else nothing. Raises RunError if it is huge."""
-    try:
-        is_regular = os.path.isfile(path)
-        content = read_untrusted(Path(os.path.realpath(path)), _LARGEST_FILE + 1) if is_regular else b""
-    except OSError:
-        return b""
+    content = read_regular(path, _LARGEST_FILE + 1)
     if len(content) > _LARGEST_FILE:
         raise RunError(f"read Git's file {str(path)!r}: it is larger than 16 MiB (remove it)")
     return content

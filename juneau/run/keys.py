@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from juneau.model.domain_patterns import parse_name, parse_port
 
 TLS_PORT: Final = 443
-_SHORTEST: Final = 8
+SHORTEST_KEY: Final = 8
 """A shorter key would often occur in answers by chance, and masking would then damage them."""
 _LONGEST: Final = 8192
 _PUBLIC_PREFIX: Final = re.compile(
@@ -46,7 +46,7 @@ def parse(text: str) -> tuple[str, Server]:
     """Return the variable and the server of one --key. Raises ValueError."""
     variable, _, server = text.rpartition("@")
     for name, value in os.environ.items():
-        if len(variable) >= _SHORTEST and value.strip() == variable and variable not in os.environ:
+        if len(variable) >= SHORTEST_KEY and value.strip() == variable and variable not in os.environ:
             raise ValueError(f"write the variable's name without $, as in --key {name}@HOST")
     if not (variable.isascii() and variable.isidentifier()):
         raise ValueError("write VARIABLE@HOST without $, such as OPENAI_API_KEY@api.openai.com")
@@ -100,9 +100,8 @@ class Keys:
             text = text.replace(key, self._placeholders[key])
         return text
 
-    def variables_in(self, content: bytes) -> list[str]:
-        """Return the variables whose keys are in a file's content."""
-        return [variable for variable, key in self._keys.items() if key.encode() in content]
+    def by_variable(self) -> dict[str, bytes]:
+        return {variable: key.encode() for variable, key in self._keys.items()}
 
 
 def is_in(text: str, variable: str) -> bool:
@@ -118,8 +117,8 @@ def _key_in(variable: str) -> str:
     key = os.environ.get(variable, "").removeprefix("\ufeff").strip()
     if not key:
         raise ValueError(_why_missing(variable))
-    if not _SHORTEST <= len(key) <= _LONGEST:
-        raise ValueError(f"--key {variable}: the key must have {_SHORTEST} to {_LONGEST} characters")
+    if not SHORTEST_KEY <= len(key) <= _LONGEST:
+        raise ValueError(f"--key {variable}: the key must have {SHORTEST_KEY} to {_LONGEST} characters")
     if not re.fullmatch("[!-~]+", key):
         raise ValueError(f"--key {variable}: the key must be one word of ASCII, without `Bearer` before it")
     if re.fullmatch(r"""(["']).*\1""", key):  # an echo without the quotes would not be masked
@@ -142,11 +141,11 @@ def _why_missing(variable: str) -> str:
 def _placeholder(variable: str, key: str) -> str:
     """Return a text of the key's length and kind. It is the same in each run, because agents store it."""
     found = _PUBLIC_PREFIX.match(key)
-    prefix = found[0] if found and len(key) - found.end() >= _SHORTEST else ""
+    prefix = found[0] if found and len(key) - found.end() >= SHORTEST_KEY else ""
     found = _PUBLIC_SUFFIX.fullmatch(key)
     suffix = found[1] or found[2] if found else ""
     room = len(key) - len(prefix) - len(suffix)
-    marker = _MARKER[: room - _SHORTEST]  # the digits that follow tell the variables apart
+    marker = _MARKER[: room - SHORTEST_KEY]  # the digits that follow tell the variables apart
     placeholder = prefix + (marker + hashlib.shake_128(variable.encode()).hexdigest(room))[:room]
     if suffix:
         return placeholder + suffix

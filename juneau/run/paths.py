@@ -97,6 +97,14 @@ def read_untrusted(path: Path, most: int) -> bytes:
         os.close(fd)
 
 
+def read_regular(path: str | Path, most: int) -> bytes:
+    """Return at most `most` bytes of a regular file, even behind a link, or nothing if it cannot be read."""
+    with suppress(OSError):
+        if os.path.isfile(path):
+            return read_untrusted(Path(os.path.realpath(path) if os.path.islink(path) else path), most)
+    return b""
+
+
 def links_in(name: str | Path) -> list[Path]:
     """Return the symbolic links that the kernel would follow to open the file."""
     return [step for step in _steps(name) if os.path.islink(step)]

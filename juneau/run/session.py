@@ -32,7 +32,6 @@ from juneau.run import (
     authorities,
     environment,
     etc_files,
-    key_files,
     loopback,
     privileges,
     say,
@@ -41,6 +40,7 @@ from juneau.run.command import NOT_FOUND
 from juneau.run.confinement import Confinement
 from juneau.run.forks import own_signal_handler
 from juneau.run.job import Job
+from juneau.run.keys import Keys
 from juneau.run.launcher import Launcher
 from juneau.run.streams import Streams
 from juneau.run.uploads import Uploads
@@ -96,12 +96,14 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         confinement.warnings += warnings
         hints += more_hints
         git_hints = [*advice.for_commits(confinement)]
+        if network.keys or network.proxies.addresses:
+            from juneau.run import key_files
+
+            key_files.check(network.keys or Keys(), network.proxies, confinement)
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads
         if network.keys:
-            key_files.check(network.keys, confinement.paths, confinement.profiles, confinement.git)
             confinement.warnings += _unreadable_authorities()
         advice.check_hidden(confinement)  # the guard would deny us the index
-        if network.keys or network.proxies.addresses:
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads
         guard = _guard(confinement, network)
         env: dict[str, str] = {}
         is_early = bool(

@@ -56,7 +56,7 @@ def test_a_key_in_the_settings_of_git(user, cwd):
     config = cwd / ".git/config"
     config.write_text(f'[remote "origin"]\n\turl = https://ada:{GIT_KEY}@github.com/ada/app.git\n')
     command = "--key=GH_TOKEN@github.com", "true"
-    assert "in .git/config (remove the key from .git/config)" in user.run(*command).stderr
+    assert "in .git/config (remove the secret from .git/config)" in user.run(*command).stderr
 
     config.write_text(config.read_text().replace(GIT_KEY, ""))
     done = user.run(*command)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from juneau.base.outbound_proxy import Proxies
 from juneau.run import RunError, advice, git, key_files
 from juneau.run.confinement import Confinement, Files
 from juneau.run.keys import Keys, Server
@@ -150,14 +151,14 @@ def test_a_key_in_gits_copy_of_a_hidden_file_stops_the_run(shell, monkeypatch, i
     keys.read()
     shell(f"INIT={init}; {START}; echo API_KEY=$API_KEY >.env")
     os.chdir("main")
-    key_files.check(keys, confined().paths, [], confined().git)  # Git has only the version without the key
+    key_files.check(keys, Proxies(), confined())  # Git has only the version without the key
 
     assert shell(f"{step}; git show {revision}:.env") == "API_KEY=the-real-key\n"
     with pytest.raises(RunError, match=r"could read the key of API_KEY in Git's copy of \.env"):
-        key_files.check(keys, confined().paths, [], confined().git)
+        key_files.check(keys, Proxies(), confined())
 
     os.chdir("sub")  # from here, the command sees neither the file nor the repository
-    key_files.check(keys, confined().paths, [], confined().git)
+    key_files.check(keys, Proxies(), confined())
 
 
 @pytest.mark.parametrize("place", ["main", "main/sub"])

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from juneau.base.outbound_proxy import Proxies
 from juneau.run import key_files
 from juneau.run.paths import Access, Paths
 from tests.docs.doc_blocks import block
@@ -308,7 +309,9 @@ def test_the_time_for_reading_files_counts_towards_the_limit_of_the_search(tmp_p
     read = []  # each file takes a second
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(key_files, "time", SimpleNamespace(monotonic=lambda: read.count(b"settings")))
-    key_files.check(SimpleNamespace(variables_in=read.append), Paths({tmp_path: Access.READ}), [], None)
+    monkeypatch.setattr(key_files, "_searchable", lambda content: read.append(content) or b"")
+    keys = SimpleNamespace(by_variable=lambda: {"API_KEY": KEY.encode()})
+    key_files.check(keys, Proxies(), SimpleNamespace(paths=Paths({tmp_path: Access.READ}), profiles=[]))
     assert read.count(b"settings") == 6
     assert "the search for keys in files has stopped after 5 s" in capfd.readouterr().err
 
@@ -327,6 +330,10 @@ def test_another_dot_file_stops_the_run_too(user, cwd):
         "web/.vscode/launch.json",
         "compose.yaml",
         "config/secrets.toml",
+        "services/api/venv/bin/activate",
+        ".venv/bin/activate.fish",
+        "envs/api/etc/conda/activate.d/keys.sh",
+        "studies/2024/prices.ipynb",
     ],
 )
 def test_a_key_in_the_settings_of_a_program_stops_the_run(user, cwd, name):
@@ -334,6 +341,48 @@ def test_a_key_in_the_settings_of_a_program_stops_the_run(user, cwd, name):
     (cwd / name).write_text(f'{{"API_KEY": "{KEY}"}}')
     assert user.run(OPTION, "true").stderr.endswith(f" in {name} (add --hide {name})\n")
     assert user.ok(OPTION, f"--hide={name}", "cat", name) == ""
+
+
+def test_a_key_at_the_end_of_a_large_notebook_stops_the_run(user, cwd):
+    (cwd / "plots.ipynb").write_text(" " * 3_000_000 + KEY)
+    assert user.run(OPTION, "true").stderr.endswith(" in plots.ipynb (add --hide plots.ipynb)\n")
+
+
+@pytest.mark.parametrize("written", ["made%2Fup%2Bkey%3D", "made%2fup%2bkey%3d", r"made\/up+key="])
+def test_an_escaped_key_stops_the_run(user, cwd, written):
+    (cwd / "settings.json").write_text(written)
+    assert user.run(OPTION, "true", env={"API_KEY": "made/up+key="}).stderr.endswith(
+        "--hide settings.json)\n"
+    )
+
+
+@pytest.mark.parametrize("name", ["environment", "profile.d/keys.sh"])
+def test_a_key_in_the_settings_of_all_shells_stops_the_run(user, cwd, name):
+    etc = cwd.parent / "hidden/etc"
+    (etc / "profile.d").mkdir(parents=True)
+    (etc / name).write_text(f"API_KEY={KEY}\n")
+    script = f'mount -t overlay -o lowerdir={etc}:/etc none /etc; exec "$@"'
+    before = ["unshare", "--mount", "sh", "-ec", script, "-"]  # only this run sees the file
+    assert user.run(OPTION, "true", before=before).stderr.endswith(f"(add --hide /etc/{name})\n")
+    assert (
+        user.ok(OPTION, f"--hide=/etc/{name}", "sh", "-c", f"sleep 0.1; cat /etc/{name}", before=before) == ""
+    )
+
+
+@pytest.mark.parametrize(
+    ("login", "written", "is_found"),
+    [
+        ("ada:made%40up$word", "password = made@up$word", True),
+        ("ada:made%40up$word", "http://ada:made%40up$word@proxy.test", True),
+        ("ada:short", "http://ada:short@proxy.test", True),
+        ("ada:short", "a short text", False),
+    ],
+)
+def test_the_password_of_the_proxy_stops_a_run_without_a_key(user, cwd, login, written, is_found):
+    (cwd / ".npmrc").write_text(written)
+    done = user.run("--allow=a.test", "true", env={"https_proxy": f"http://{login}@proxy.test:3128"})
+    refusal = "error: the command could read the proxy's password in .npmrc (add --hide .npmrc)\n"
+    assert done.stderr == (refusal if is_found else "")
 
 
 def test_the_user_learns_if_the_command_has_found_the_key(user, machine, cwd):
