@@ -130,7 +130,7 @@ def check_hidden(confinement: Confinement) -> None:
     the sandbox, so `git commit -a` there would commit it as empty.
     """
     paths = confinement.paths
-    for path in [each for each, access in paths.items() if access is Access.HIDDEN]:
+    for path in paths.hidden():
         may_commit = any(paths.is_writable(git.index_of(top)) for top in git.tops(path.parent)[:1])
         if may_commit and git.is_tracked(path, confinement.git.reader):
             name = os.path.relpath(path, confinement.cwd)

@@ -369,10 +369,6 @@ class Confinement:
                     found.append(path)
         return found
 
-    def hidden_files(self) -> list[Path]:
-        """Return the hidden paths that are not directories. An empty file must be mounted over each."""
-        return [path for path, access in self.paths.items() if access is Access.HIDDEN and not path.is_dir()]
-
     def mounts(self, files: Mapping[str, int]) -> Iterator[str | Path]:
         """Yield bubblewrap's arguments for all mounts.
 
@@ -400,9 +396,8 @@ class Confinement:
                     made.add(parent)
                     yield from ("--perms", "1777", "--dir", parent)
             yield from (*mounts[path], path)
-        for path, access in self.paths.items():
-            if access is Access.HIDDEN and path.is_dir():
-                yield from ("--remount-ro", path)
+        for path in filter(Path.is_dir, self.paths.hidden()):
+            yield from ("--remount-ro", path)
 
     def _named_mounts(self) -> _Mounts:
         mounts: _Mounts = {}

@@ -54,6 +54,9 @@ class Paths(dict[Path, Access]):
     def is_writable(self, path: Path) -> bool:
         return self.access(path) is Access.WRITE
 
+    def hidden(self) -> list[Path]:
+        return [path for path, access in self.items() if access is Access.HIDDEN]
+
     def can_change(self, name: str | Path) -> bool:
         """Return whether the command can change or create the file, or replace an entry on the way to it."""
         steps = list(_steps(name))

@@ -7,11 +7,15 @@ launcher reads no packet and nothing from a terminal.
 It also leads the command's session, as a shell would. If the command led it, its process group would be
 orphaned, and the kernel would ignore Ctrl-Z.
 
+A mount belongs to a file, and not to its name. So if an editor replaces a hidden file, the new one is visible.
+The launcher then ends the run.
+
 It outlives the sandbox, even if the main process is killed. So it has a child run the `git_check` at the end.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
@@ -37,7 +41,7 @@ from juneau.run.terminal import open_slave
 _NS_GET_USERNS: Final = 0xB701
 _TIOCSPTLCK: Final = 0x4004_5431
 _FROM_TERMINAL: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP, signal.SIGTTOU)
-_WAKE_S: Final = 0.05
+_WAKE_S: Final = 0.02
 _MOST_ARGUMENTS: Final = 8990
 """bubblewrap refuses more than 9,000 arguments."""
 
@@ -64,6 +68,9 @@ class Sandbox:
         self._env: Mapping[str, str] = {}
         self._terminal: int | None = None
         """The slave descriptor of the session's controlling terminal, or None if it has none."""
+        self._covers: dict[Path, object] = {}
+        """The `_identity` of each hidden path when the sandbox was made."""
+        self._error = ""
         self._pid = 0
         """The command's pid while it exists, and otherwise 0."""
         self._foreground_group = 0
@@ -100,7 +107,7 @@ class Sandbox:
                 except OSError as error:
                     raise RunError(advice.for_namespaces(error)) from error
                 status = self._serve()
-            send(self._channel, status)
+            send(self._channel, {"error": self._error} if self._error else status)
             while True:  # if we left a request unread, the main process would get ECONNRESET
                 self._step()
         except RunError as error:
@@ -161,7 +168,7 @@ class Sandbox:
             # The command gets a new /etc, and a file that bubblewrap has made cannot be mounted again.
             with open(files.pop(str(path)), "rb") as file:
                 self._command.etc_files[path.name] = file.read()
-        files |= {str(path): in_memory(b"") for path in confinement.hidden_files()}
+        files |= {str(path): in_memory(b"") for path in confinement.paths.hidden() if not path.is_dir()}
         program = in_memory(seccomp.for_command(unix_sockets=False))
         arguments = [confinement.bwrap, "--unshare-net", "--unshare-pid", "--unshare-ipc", "--as-pid-1"]
         if os.geteuid():
@@ -205,6 +212,7 @@ class Sandbox:
         for kind in kinds:
             self._namespaces[kind] = os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY)
         self._namespaces["root"] = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY)
+        self._covers = {path: self._identity(path) for path in confinement.paths.hidden()}
 
     def _kill(self) -> None:
         with suppress(ProcessLookupError):
@@ -239,6 +247,7 @@ class Sandbox:
             if not self._pid:
                 continue
             changed, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED | os.WCONTINUED)
+            self._check_hidden()
             if not changed:
                 continue
             self._is_stopped = os.WIFSTOPPED(status)
@@ -248,12 +257,29 @@ class Sandbox:
                 self._pid = 0
                 return status
 
+    def _check_hidden(self) -> None:
+        for path, cover in self._covers.items():
+            if self._identity(path) not in (cover, errno.ENOENT):
+                self._error = (
+                    f"--hide {path}: it was replaced, and so became visible (start the command again)"
+                )
+                with suppress(ProcessLookupError):
+                    pidfd_send_signal(self._first, signal.SIGKILL)
+
+    def _identity(self, path: Path) -> object:
+        """Return the device and the inode that the command sees at this path, or the number of an error."""
+        try:
+            found = os.lstat(path.relative_to("/"), dir_fd=self._namespaces["root"])
+        except OSError as error:
+            return error.errno
+        return found.st_dev, found.st_ino
+
     def _step(self) -> None:
         """Wait for SIGCHLD or for a request of the main process, and carry out the request. If another
         process has continued the stopped command, also send SIGCONT to the main process, and wait at most
-        `_WAKE_S`.
+        `_WAKE_S`. That is also the longest wait while there are hidden paths to check.
         """
-        timeout = None
+        timeout = _WAKE_S if self._covers else None
         if self._awaits_resume and not self._is_stopped:
             # Another process has continued the command. We repeat this: the main one may be about to stop.
             pidfd_send_signal(self._main, signal.SIGCONT)

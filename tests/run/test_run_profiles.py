@@ -15,7 +15,7 @@ import pytest
 
 from juneau.linux.user import NOBODY
 from tests.docs.doc_blocks import ROOT, block
-from tests.run.run_machine import PYTHON, UID, WITH_PYTHON, Caller
+from tests.run.run_machine import PYTHON, TIMEOUT_S, UID, WITH_PYTHON, Caller
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]
 
@@ -42,6 +42,35 @@ def test_no_rename_undoes_what_a_profile_protects(caller, cwd):
     printed = caller.ok("--profile=f/g/run.toml", "sh", "-c", ATTEMPT, "-", *changes, *allowed)
     assert printed.splitlines() == allowed
     assert [(cwd / each).read_text() for each in ("c/d/.env", "e/keys/id")] == ["secret"] * 2
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        "sed -i s/old/new/ a/.env",
+        "mv a/.env a/.env~; echo new >a/.env",
+        "rm a/.env; sleep 0.1; echo new >a/.env",
+        "mv a b; mkdir a; echo new >a/.env",
+    ],
+)
+def test_a_run_ends_when_a_hidden_file_is_replaced(caller, cwd, edit):
+    write(cwd, {"a/.env": "old"})
+    with caller.start("--hide=a/.env", "sh", "-c", "echo ready; sleep 100; cat a/.env") as process:
+        assert process.stdout.readline() == "ready\n"
+        subprocess.run(["sh", "-ec", edit], cwd=cwd, check=True)
+        printed, error = process.communicate(timeout=TIMEOUT_S)
+    assert (process.returncode, printed) == (1, "")
+    assert error.startswith(f"error: --hide {cwd}/a/.env: it was replaced")
+
+
+@pytest.mark.parametrize("edit", ["echo new >.env", "rm .env"])
+def test_a_run_goes_on_while_no_hidden_file_is_visible(user, cwd, edit):
+    write(cwd, {".env": "old"})
+    with user.start("--hide=.env", "sh", "-c", "echo ready; read _; grep -s . .env; true") as process:
+        assert process.stdout.readline() == "ready\n"
+        subprocess.run(["sh", "-ec", edit], cwd=cwd, check=True)
+        assert process.communicate("\n", TIMEOUT_S) == ("", "")
+    assert process.returncode == 0
 
 
 def test_a_profile_may_have_the_most_paths(user, cwd):
