@@ -14,6 +14,7 @@ import pwd
 import re
 import shlex
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import Final
 
 from juneau.linux.user import User
 from juneau.run import NAMESERVER
-from juneau.run.paths import Paths
+from juneau.run.paths import Paths, read_regular
 
 _RESOLV_CONF: Final = f"nameserver {NAMESERVER}\n"
 _SSH: Final = Path("/etc/ssh")
@@ -90,7 +91,4 @@ def _with_entry(name: str, number: int, line: str) -> dict[str, str]:
 
 
 def _read(path: str | Path) -> str:
-    try:
-        return os.fsdecode(Path(path).read_bytes())
-    except OSError:
-        return ""
+    return os.fsdecode(read_regular(path, sys.maxsize))

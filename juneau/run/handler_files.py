@@ -38,13 +38,15 @@ import ast
 import importlib.util
 import os
 import sys
-from collections.abc import Iterator, Sequence
+import traceback
+from collections.abc import Sequence
 from functools import cache
 from importlib import machinery
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Final
 
+from juneau.run import say_once
 from juneau.run.write_guard import ADVICE, WriteGuard
 from juneau.services import references
 from juneau.services.references import LoadError, ServiceReference
@@ -140,7 +142,7 @@ class _Finder(machinery.FileFinder):
         is_needed = self._is_usual and frames is not None and all(map(_is_importing, frames))
         if guard.is_sealed or not is_needed:
             for each in changeable:
-                guard.tell(f"did not import {str(each)!r}: the command can have written it ({ADVICE})")
+                say_once(f"did not import {str(each)!r}: the command can have written it ({ADVICE})")
             return None
         _admit(guard, fullname, candidates + self._elsewhere(fullname))
         return spec
@@ -194,20 +196,13 @@ def _frames_of_handler() -> list[FrameType] | None:
     Return None if the loader is not on the stack, which means that no handler is being loaded.
     """
     found: list[FrameType] = []
-    for frame in _callers():
+    for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
         if module == references.__name__:
             return found
         if module not in (__name__, WriteGuard.__module__) and module.split(".")[0] not in _PASS_ERRORS_ON:
             found.append(frame)
     return None
-
-
-def _callers() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def _is_importing(frame: FrameType) -> bool:

@@ -29,7 +29,7 @@ from typing import Final
 
 from juneau.linux import process_stat, seccomp
 from juneau.linux.libc import libc
-from juneau.run import held_lines, say
+from juneau.run import held_lines, say_once
 from juneau.run.forks import own_signal_handler
 from juneau.run.launcher import Launcher
 from juneau.run.streams import Streams
@@ -297,15 +297,11 @@ def _is_orphaned() -> bool:
 def _refusing_unix_sockets(listener: int) -> Iterator[None]:
     loop = asyncio.get_running_loop()
     events = select.poll()
-    has_told = False
 
     def refuse() -> None:
-        nonlocal has_told
         found = dict(events.poll(0)).get(listener, 0)  # without a waiting process, the call would block
-        has_refused = found & select.POLLIN and seccomp.refuse_reported(listener)
-        if has_refused and not has_told:
-            has_told = True
-            say("denied a Unix socket (add --allow-unix-sockets)")
+        if found & select.POLLIN and seccomp.refuse_reported(listener):
+            say_once("denied a Unix socket (add --allow-unix-sockets)")
         elif found & select.POLLHUP:
             loop.remove_reader(listener)
 

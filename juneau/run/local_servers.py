@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 
 from juneau.base.splice import splice
 from juneau.netstack.aio.forwarder import TcpRequest
-from juneau.run import Served, egress, loopback, say
+from juneau.run import Served, egress, loopback, say_once
 from juneau.run.tls import TlsServer
 from juneau.run.uploads import Uploads
 
@@ -26,7 +26,6 @@ class LocalServers:
                     self.by_destination[str(address), port] = each
         self._tls = tls
         self._uploads = uploads
-        self._told: set[str] = set()
 
     async def tcp(self, request: TcpRequest) -> None:
         """Forward a connection of the command to the local server.
@@ -40,9 +39,7 @@ class LocalServers:
             cause = f"no server listens at {served.target}"
             if error.errno in egress.NO_DESCRIPTOR:
                 cause = "juneau has too many open files (see ulimit -Hn)"
-            if cause not in self._told:
-                self._told.add(cause)
-                say(f"--serve {served.pattern}: {cause}")
+            say_once(f"--serve {served.pattern}: {cause}")
             request.refuse()
             return
         with sock, self._uploads.track(sock):

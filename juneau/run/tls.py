@@ -15,13 +15,12 @@ from weakref import WeakKeyDictionary
 
 from juneau.model.domain_patterns import parse_name, patterns_matching
 from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
-from juneau.run import Served, say, say_once
+from juneau.run import Served, say_once
 
 if TYPE_CHECKING:
     from juneau.run.trust import Trust
 
 _CONTEXTS: Final = 64
-_MOST_LINES: Final = 20
 _TIMEOUTS: Final = TlsTimeouts(shutdown=3600)
 """The TLS timeouts. That of the shutdown is long, because it includes sending the rest of a reply over a link
 that may be slow.
@@ -49,7 +48,6 @@ class TlsServer:
         """The name to report for each connection between its ClientHello and the end of its handshake: the
         server name (SNI) if the pattern of --serve matches it, and otherwise the pattern.
         """
-        self._told: set[str] = set()
         self._first = self._new_context("unnamed.invalid" if "*" in served.pattern else served.pattern)
         self._first.sni_callback = self._on_hello
 
@@ -86,8 +84,7 @@ class TlsServer:
                 connection.context = self._context_for(host)
 
     def _after_handshake(self, connection: ssl.SSLObject, handshake: asyncio.Future[None]) -> None:
-        """If a handshake has failed after the ClientHello, tell the user, once for each name and for at most
-        `_MOST_LINES` names.
+        """If a handshake has failed after the ClientHello, tell the user, once for each name.
 
         Any failure counts: some clients send an alert, and others, such as node, only close the connection.
         """
@@ -100,10 +97,11 @@ class TlsServer:
         reason = getattr(error, "reason", None)
         if reason == "HTTP_REQUEST":
             say_once(f"a client has sent plain HTTP to a TLS port of {self._served.pattern} (use https://)")
-        if name is None or name in self._told or len(self._told) >= _MOST_LINES:
+        if name is None:
             return
-        self._told.add(name)
         if reason in _NO_AGREEMENT:
-            say(f"the TLS handshake for {name} failed: {reason} (juneau offers TLS 1.2 and 1.3, with ECDSA)")
+            say_once(
+                f"the TLS handshake for {name} failed: {reason} (juneau offers TLS 1.2 and 1.3, with ECDSA)"
+            )
         else:
-            say(f"a client refused the certificate for {name} (let it trust the file $SSL_CERT_FILE)")
+            say_once(f"a client refused the certificate for {name} (let it trust the file $SSL_CERT_FILE)")

@@ -88,9 +88,7 @@ class Upload:
         acknowledged = acknowledged_bytes(sock)
         if self.has_buffered_data():
             return acknowledged
-        is_incomplete = bool(
-            sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER)
-        )  # `splice` clears it at EOF
+        is_incomplete = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER))  # until `splice`'s EOF
         if state == _CLOSE:
             # If the peer has reset the connection before the command's EOF, more data may have been coming.
             at_stake = left + (acknowledged - self._acknowledged_at_exit if is_incomplete else 0)

@@ -26,7 +26,7 @@ from types import CodeType
 from typing import Any, Final
 
 import juneau
-from juneau.run import RunError, say
+from juneau.run import RunError, say, say_once
 from juneau.run.paths import Access, Paths
 
 _FIRST = slice(1)
@@ -46,7 +46,6 @@ _PATHS: Final = {
     "os.symlink": _SECOND,
     "shutil.rmtree": _FIRST,
 }
-_MOST_LINES: Final = 20
 ADVICE: Final = "if it is yours, name it in --allow-read"
 
 
@@ -64,7 +63,6 @@ class WriteGuard:
         cannot be loaded without that file.
         """
         self._protected: list[Path] = []
-        self._told: set[str] = set()
         self._protect_python()
         sys.addaudithook(self._on_event)
 
@@ -86,11 +84,6 @@ class WriteGuard:
         """Return the paths that must be read-only in the sandbox. From now on, `protect` adds no more."""
         self.is_sealed = True
         return self._protected
-
-    def tell(self, line: str) -> None:
-        if line not in self._told and len(self._told) < _MOST_LINES:
-            self._told.add(line)
-            say(line)
 
     def _make_read_only(self, real: Path) -> None:
         if self._home is not None and real.is_relative_to(self._home):
@@ -171,7 +164,7 @@ class WriteGuard:
         if event == "open" and reads and not os.path.lexists(name):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
         if event in _LOADS and not is_pythons:
-            self.tell(f"denied {name!r} to a handler: the command can change it ({ADVICE})")
+            say_once(f"denied {name!r} to a handler: the command can change it ({ADVICE})")
         raise PermissionError(errno.EACCES, f"the command can change it ({ADVICE})", name)
 
 
