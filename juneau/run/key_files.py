@@ -23,7 +23,7 @@ from juneau.run.paths import SYSTEM, Paths, read_regular
 from juneau.services.forwarding.masking import with_escaped_forms, with_stars
 
 _OF_SHELLS: Final = ("etc/environment", "etc/profile", "etc/profile.d/*", "etc/bash.bashrc")
-_AT_ANY_DEPTH: Final = re.compile(r"/(\.env[^/]*|[^/]*\.env|bin/(post)?activate[^/]*|activate\.d/[^/]*)\Z")
+_AT_ANY_DEPTH: Final = (".env", "activate", "postactivate")
 _LARGEST_FILE: Final = 1 << 20
 _LARGEST_NOTEBOOK: Final = 1 << 26
 _LARGEST_SETTINGS: Final = 1 << 16
@@ -84,10 +84,10 @@ def _forms(secret: bytes) -> list[bytes]:
 def _candidates(paths: Paths) -> Iterator[str]:
     """Yield the files to search. The *roots* are the working directory and the paths that options name.
 
-    First come the roots themselves, the dot files directly in a root, and those of `_AT_ANY_DEPTH`, the
-    upper ones first. Then come the small files in a root and in its subdirectories, and all notebooks. A dot
-    directory counts as a part of its parent, because programs keep their settings there, as in
-    `.claude/settings.json` and `.config/gh/hosts.yml`.
+    First come the roots themselves, the dot files directly in a root, and `*.env` and the names that begin
+    with `_AT_ANY_DEPTH`, the upper ones first. Then come all notebooks, and the small files in a root, in its
+    subdirectories and in conda's `activate.d`. A dot directory counts as a part of its parent, because
+    programs keep their settings there, as in `.claude/settings.json` and `.config/gh/hosts.yml`.
     """
     deadline = time.monotonic() + _SEARCH_S
 
@@ -105,6 +105,7 @@ def _candidates(paths: Paths) -> Iterator[str]:
     while waiting:
         directory, depth = waiting.popleft()
         is_root = directory in mounts
+        beginnings = (".", *_AT_ANY_DEPTH) if is_root else _AT_ANY_DEPTH
         with suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:
                 if not is_root and is_late(directory):
@@ -112,9 +113,9 @@ def _candidates(paths: Paths) -> Iterator[str]:
                 if entry.is_dir(follow_symlinks=False):
                     if entry.path not in mounts:
                         waiting.append((entry.path, depth if entry.name.startswith(".") else depth + 1))
-                elif (is_root and entry.name.startswith(".")) or _AT_ANY_DEPTH.search(entry.path):
+                elif entry.name.startswith(beginnings) or entry.name.endswith(".env"):
                     yield entry.path
-                elif depth <= 1 or entry.name.endswith(".ipynb"):
+                elif depth <= 1 or entry.name.endswith(".ipynb") or directory.endswith("/activate.d"):
                     others.append(entry.path)
 
     for path in others:

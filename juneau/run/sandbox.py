@@ -7,8 +7,7 @@ launcher reads no packet and nothing from a terminal.
 It also leads the command's session, as a shell would. If the command led it, its process group would be
 orphaned, and the kernel would ignore Ctrl-Z.
 
-A mount belongs to a file, and not to its name. So if an editor replaces a hidden file, the new one is visible.
-The launcher then ends the run.
+A mount covers a file, and not its name. So the launcher ends the run if an editor replaces a hidden file.
 
 It outlives the sandbox, even if the main process is killed. So it has a child run the `git_check` at the end.
 """

@@ -147,7 +147,7 @@ def keyed_caller(machine, cwd, *, sudo=False):
     """Return a caller whose environment has nothing but the made-up keys, and what juneau needs."""
     machine.api.calls.clear()
     caller = Caller(machine, cwd, sudo=sudo)
-    caller.env = {name: caller.env[name] for name in ("SUDO_UID",) if sudo} | {
+    caller.env = {name: caller.env[name] for name in ("SUDO_UID", "PYTHONPATH") if name in caller.env} | {
         "PATH": "/usr/local/bin:/usr/bin:/bin",
         "SSL_CERT_FILE": str(machine.folder / "ca"),
         "API_KEY": KEY,
