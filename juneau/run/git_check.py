@@ -64,7 +64,8 @@ class GitCheck:
         self._users_repositories: set[Path] = set()
         with ExitStack() as self._undo:
             self._old_directories, trees = self._search()
-            self._record(sources.configs, [])
+            for config in sources.configs:
+                self._contents[self._record(config)] = content_of(config)
             for directory in self._old_directories:
                 with self._reporting(directory):
                     self._record_directory(directory)
@@ -106,19 +107,20 @@ class GitCheck:
             self._failures.append(f"cannot check {str(place)[:300]!r}: {cause} (do not run Git there)")
 
     def _record_directory(self, directory: Path, trees: Iterable[Path] = ()) -> None:
-        others = [directory / name for name in _STEPS]
+        for config in self._sources.configs_of(directory):
+            self._contents[self._record(config)] = content_of(config)
         for hooks in self._sources.hooks_of(directory, trees):
-            others += [hooks, *hooks_in(hooks)]
-        self._record([*self._sources.configs_of(directory)], others)
+            for path in (hooks, *hooks_in(hooks)):
+                self._record(path)
+        for name in _STEPS:
+            self._record(directory / name)
 
-    def _record(self, configs: list[Path], others: list[Path]) -> None:
-        for path in configs + others:
-            real = Path(os.path.realpath(path))
-            self._stamps |= {entry: _stamp(entry) for entry in (*links_in(path), real)}
-            if os.path.isfile(real) and real.stat().st_nlink > 1:
-                self._hard_linked.add(real)
-            if path in configs:
-                self._contents[real] = content_of(real)
+    def _record(self, path: Path) -> Path:
+        real = Path(os.path.realpath(path))
+        self._stamps |= {entry: _stamp(entry) for entry in (*links_in(path), real)}
+        if os.path.isfile(real) and real.stat().st_nlink > 1:
+            self._hard_linked.add(real)
+        return real
 
     def _search(self) -> tuple[list[Path], list[Path]]:
         """Return the Git directories and the tops of the working trees that are in or around a writable
@@ -159,16 +161,14 @@ class GitCheck:
         if found.st_uid != os.geteuid() or not stat.S_ISDIR(found.st_mode):
             return False
         os.chmod(directory, found.st_mode | stat.S_IRWXU)
-        self._undo.callback(_restore_mode, directory, found.st_mode)
+        self._undo.callback(os.chmod, directory, found.st_mode)
         return True
 
     def _check_directory(self, directory: Path, trees: Iterable[Path] = ()) -> None:
         commondir = self._without_new_links(directory) / "commondir"
         if os.path.lexists(commondir) and not _is_of_worktree(commondir):
             self._disable(commondir, "it makes Git use the settings of another directory")
-        for config in self._sources.configs_of(
-            directory
-        ):  # the check of each leaves only the user's includes
+        for config in self._sources.configs_of(directory):  # each check leaves only the user's includes
             self._check_config(config)
         for hooks in self._sources.hooks_of(directory, trees):
             if self._without_new_links(hooks) not in self._opened:
@@ -176,7 +176,7 @@ class GitCheck:
                     self._disable(hook, "Git would run this hook")
         for name, pattern in _STEPS.items():
             steps = self._written_file(directory / name)
-            if steps and not _lacks(steps, pattern):
+            if steps and re.search(pattern, content_of(steps)):
                 self._disable(steps, "Git would run a program when it continues")
 
     def _check_config(self, config: Path) -> None:
@@ -184,9 +184,9 @@ class GitCheck:
         if real is None:
             return
         try:
-            new = self._sources.reader.settings(real, _read(real))
+            new = self._sources.reader.settings(real, content_of(real))
             old = set(self._sources.reader.settings(real, self._contents.get(real, b"")))
-        except (OSError, RunError):
+        except RunError:
             self._disable(real, "juneau cannot read these settings of Git")
             return
         kept = [each for each in new if each in old or each.is_harmless or self._is_own_tree(config, each)]
@@ -223,9 +223,16 @@ class GitCheck:
         return Path(os.path.realpath(path))
 
     def _written_file(self, path: Path) -> Path | None:
-        """Return the real path of the file that Git would open, if the command may have written it."""
+        """Return the real path of the file that Git would open, if the command may have written it. If we
+        cannot read that file, disable it instead.
+        """
         real = self._without_new_links(path)
-        return real if os.path.exists(path) and self._is_changed(real) and self._may_disable(real) else None
+        if not (os.path.exists(path) and self._is_changed(real) and self._may_disable(real)):
+            return None
+        if os.path.isfile(real) and os.access(real, os.R_OK):
+            return real
+        self._disable(real, "juneau cannot read this file of Git")
+        return None
 
     def _is_changed(self, entry: Path) -> bool:
         return _stamp(entry) not in ((), self._stamps.get(entry))
@@ -266,26 +273,9 @@ def _is_of_worktree(commondir: Path) -> bool:
     REPOSITORY.
     """
     repository = commondir.parent.parent.parent
-    try:
-        named = os.fsdecode(_read(commondir)).rstrip("\r\n").removesuffix("/")
-    except (OSError, RunError):
-        return False
     is_in_place = commondir.parent.parent.name == "worktrees" and git.is_directory(repository)
-    return is_in_place and named in ("../..", str(repository))
-
-
-def _lacks(path: Path, pattern: bytes) -> bool:
-    try:
-        return not re.search(pattern, _read(path))
-    except (OSError, RunError):
-        return False
-
-
-def _read(path: Path) -> bytes:
-    """Return the whole content of a regular file. Raise OSError or RunError for anything else."""
-    if not stat.S_ISREG(path.lstat().st_mode) or not os.access(path, os.R_OK):
-        raise OSError
-    return content_of(path)
+    named = git.text_of(commondir).removesuffix("/")
+    return is_in_place and not os.path.islink(commondir) and named in ("../..", str(repository))
 
 
 def _stamp(entry: Path) -> tuple[int, ...]:
@@ -294,8 +284,3 @@ def _stamp(entry: Path) -> tuple[int, ...]:
         found = entry.lstat()
         return found.st_ino, found.st_ctime_ns  # no process can set the ctime
     return ()
-
-
-def _restore_mode(directory: str | Path, mode: int) -> None:
-    with suppress(OSError):  # we have renamed it
-        os.chmod(directory, mode)

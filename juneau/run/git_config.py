@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -65,7 +65,7 @@ class Reader:
         directories = dict.fromkeys([*SYSTEM_PATH.split(":"), *os.get_exec_path()])
         found = [Path(each, "git") for each in directories if os.path.isabs(each)]
         self.programs = [each for each in found if os.path.isfile(each) and not paths.can_change(each)]
-        self._ids: Any = {} if os.geteuid() else {"user": user.uid, "group": user.gid, "extra_groups": []}
+        self._as_user = {"user": user.uid, "group": user.gid, "extra_groups": []}
         self._known: dict[bytes, list[Setting]] = {b"": []}
 
     def values(self, config: Path, name: str) -> list[str]:
@@ -78,24 +78,29 @@ class Reader:
     def settings(self, config: Path, content: bytes) -> list[Setting]:
         """Return the settings in `content`, which is from the file `config`. Raises RunError."""
         if content not in self._known:
-            try:
-                listing = os.fsdecode(self._list(content))
-            except (OSError, subprocess.SubprocessError) as error:
-                raise RunError(f"read Git's settings in {str(config)!r}: {error}") from None
+            command = "config", "--file=-", "--no-includes", "--list", "-z"
+            ids = {} if os.geteuid() else self._as_user
+            listing = self.ask(config, command, {"GIT_DIR": os.devnull}, input=content, **ids)
             entries = [each.partition("\n") for each in listing.split("\0")[:-1]]
             self._known[content] = [Setting(key, value if has else None) for key, has, value in entries]
         return self._known[content]
 
-    def _list(self, content: bytes) -> bytes:
+    def ask(self, file: Path, arguments: Iterable[str], env: Mapping[str, Any], **options: Any) -> str:
+        """Return the output of a Git command that reads `file`. `env` must keep it out of any repository's
+        settings. `options` are for `subprocess.run`. Raises RunError.
+        """
+        failure = f"let Git read {str(file)!r}"
         if not self.programs:
-            raise OSError("git not found outside the writable directories (apt install git)")
-        command = [str(self.programs[0]), "--no-pager", "config", "--file=-", "--no-includes", "--list", "-z"]
-        env = {"GIT_CONFIG_NOSYSTEM": "1", "GIT_DIR": os.devnull}
-        options = {"env": env, "cwd": "/", "timeout": _TIMEOUT_S, **self._ids}
-        done = subprocess.run(command, input=content, capture_output=True, check=False, **options)
+            raise RunError(f"{failure}: git not found outside the writable directories (apt install git)")
+        command = [self.programs[0], "--no-pager", *arguments]
+        options |= {"env": {"GIT_CONFIG_NOSYSTEM": "1", **env}, "cwd": "/", "timeout": _TIMEOUT_S}
+        try:
+            done = subprocess.run(command, capture_output=True, check=False, **options)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise RunError(f"{failure}: {error}") from None
         if done.returncode:
-            raise OSError(f"Git says {done.stderr.decode(errors='replace').strip()!r} (correct the file)")
-        return bytes(done.stdout)
+            raise RunError(f"{failure}: {os.fsdecode(done.stderr).strip()!r} (repair the file)")
+        return os.fsdecode(done.stdout)
 
 
 def content_of(path: Path) -> bytes:

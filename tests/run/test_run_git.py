@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from juneau.base.outbound_proxy import Proxies
-from juneau.run import RunError, advice, git, key_files
+from juneau.run import RunError, advice, git, git_config, key_files
 from juneau.run.confinement import Confinement, Files
 from juneau.run.keys import Keys, Server
 
@@ -34,6 +34,11 @@ LAYOUTS = {
         "mkdir own-hooks; git config -f shared core.hooksPath own-hooks; git config include.path ../shared",
         "main",
     ),
+    "an include on its header's line": (
+        "touch shared; echo '[include] path = ../shared # ours' >>.git/config",
+        "main",
+    ),
+    "the user's include": ("touch shared; git config --global includeIf.onbranch:x.path $PWD/shared", "main"),
     "a hook that is a link": ("touch script; ln -s ../../script .git/hooks/pre-commit", "main"),
 }
 READABLE, HIDDEN = [Path(".git/hooks"), Path(".git/config")], [Path(".env")]
@@ -159,6 +164,44 @@ def test_a_key_in_gits_copy_of_a_hidden_file_stops_the_run(shell, monkeypatch, i
 
     os.chdir("sub")  # from here, the command sees neither the file nor the repository
     key_files.check(keys, Proxies(), confined())
+
+
+def test_reading_a_repository_runs_none_of_its_programs(shell, tmp_path, monkeypatch):
+    marker = f"touch {tmp_path}/ran; false"
+    shell(f"""{START}; mkdir bin; printf '#!/bin/sh\\n{marker}' >bin/git; chmod +x bin/git
+        git config include.path missing; git config extensions.worktreeConfig true
+        for key in core.pager pager.config core.fsmonitor; do
+            for scope in global local worktree; do git config --$scope $key '{marker}'; done
+        done""")
+    os.chdir("main")
+    monkeypatch.setenv("PATH", f"{tmp_path}/main/bin:bin:{os.environ['PATH']}")
+    monkeypatch.setenv("GIT_TRACE", str(tmp_path / "ran"))
+    with pytest.raises(RunError, match="is hidden, but Git tracks it"):
+        advice.check_hidden(confined(GIT))
+    assert not (tmp_path / "ran").exists()
+
+
+def test_without_a_trusted_git_only_settings_that_name_no_path_are_accepted(shell, tmp_path, monkeypatch):
+    shell(f"{START}; mkdir bin; cp $(command -v git) bin")
+    os.chdir("main")
+    monkeypatch.setattr(git_config, "SYSTEM_PATH", "")
+    monkeypatch.setenv("PATH", f"{tmp_path}/main/bin")
+    monkeypatch.setattr(
+        git_config, "content_of", lambda path: Path(path).read_bytes() if path == config else b""
+    )
+    config = tmp_path / "main/.git/config"  # the machine's own files do not count
+    assert not confined().paths.can_change(config)
+
+    config.write_text("[include]\npath = ../team\n")
+    with pytest.raises(RunError, match="git not found outside the writable directories"):
+        confined()
+
+
+def test_settings_that_git_cannot_read_stop_the_run(shell):
+    shell(f"{START}; printf '[broken\\n[include]\\npath = ../team' >>.git/config")
+    os.chdir("main")
+    with pytest.raises(RunError, match=r"let Git read '.*/\.git/config': .*bad config line"):
+        confined()
 
 
 @pytest.mark.parametrize("place", ["main", "main/sub"])

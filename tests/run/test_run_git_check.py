@@ -38,6 +38,20 @@ PLANTED = {
     "missing hooks": ("rm -r .git/hooks", "hook .git/hooks", COMMIT),
     "a missing hooksPath": ("git config core.hooksPath h", "hook h", COMMIT),
     "a missing include": ("git config include.path ../shared", "monitor shared", "git status"),
+    "a dangling hook": ("ln -s ../../h/pre-commit .git/hooks/pre-commit", "hook h", COMMIT),
+    "a hook with a second name": (
+        "touch h; chmod +x h; ln h .git/hooks/pre-commit",
+        "hook new; cat new/pre-commit >h",
+        COMMIT,
+    ),
+    "a hook of a push, relative to the Git directory": (
+        "git config core.hooksPath h",
+        "hook .git/h; mv .git/h/pre-commit .git/h/pre-receive",
+        "git push -q . HEAD:other",
+    ),
+    "a hook for git init": ("", "hook a/.git/hooks", f"cd a; git init -q; {COMMIT}"),
+    "settings for git init": ("", "mkdir -p a/.git; monitor a/.git/config", "cd a; git init -q; git status"),
+    "a link for git init": ("", "hook b/hooks; mkdir a; ln -s ../b a/.git", f"cd a; git init -q; {COMMIT}"),
     "a new include": (
         "",
         "git init -q a; monitor x; git -C a config include.path ../../x",
@@ -150,6 +164,27 @@ def test_a_configuration_loses_only_its_new_programs(shell):
     assert (original.name in line, "new = !true" in original.read_text()) == (True, True)
 
 
+def test_the_kept_settings_mean_what_they_have_meant(shell):
+    Path("settings").write_text(
+        '[branch "a.\\"B\\\\"]\ndescription = " one\\n\\ttwo # \\"\\\\ \udcff"\n[core]\nbare\neol =\n',
+        errors="surrogateescape",
+    )
+    checked(shell, "mkdir -p a/.git; cp settings a/.git/config; monitor a/.git/config")
+    shell("git config -zlf settings >before; git config -zlf a/.git/config | cmp - before")
+
+
+def test_each_file_among_the_hooks_counts_but_the_samples(shell):
+    checked(shell, "mkdir -p a/.git/hooks; cd a/.git/hooks; touch new-in-a-later-git b.sample")
+    names = sorted(name.partition("untrusted")[0] for name in os.listdir("a/.git/hooks"))
+    assert names == ["b.sample", "new-in-a-later-git."]
+
+
+@pytest.mark.parametrize(("storage", "is_kept"), [("files", True), ("reftable", True), ("files:///a", False)])
+def test_only_a_plain_storage_of_references_is_harmless(shell, storage, is_kept):
+    checked(shell, f"mkdir -p a/.git; git config -f a/.git/config extensions.refStorage {storage}")
+    assert (storage in Path("a/.git/config").read_text()) == is_kept
+
+
 def test_git_cannot_be_made_to_write_outside(shell):
     checked(shell, "git clone -q . a; git -C a config core.worktree ../../../writable")
     shell("git -C a checkout -q .")
@@ -193,10 +228,11 @@ class TestInTheSandbox:
         command = shlex.join([*user.juneau, "--allow-write=.git", "sh", "-c", script])
         assert user.shell(f"HOME={home} {command}").stdout == "Ada Byron ada@a.test\n"
 
-    @pytest.mark.parametrize("ignore", [".config/git/ignore", "my ignore"])
+    @pytest.mark.parametrize("ignore", [".config/git/ignore", "xdg/git/ignore", "my ignore"])
     def test_a_commit_follows_the_callers_includes_and_ignored_files(self, user, cwd, project, ignore):
         home = cwd.parent / "hidden"
-        (home / ".config/git").mkdir(parents=True)
+        (home / ignore).parent.mkdir(parents=True, exist_ok=True)
+        xdg = home / "xdg" if ignore.startswith("xdg") else ""
         (home / ignore).write_text("*.secret\n")
         (home / "work").write_text("[user]\nemail = ada@work.test\n[github]\ntoken = hush\n")
         (home / "club").write_text("[user]\nemail = ada@club.test\n")
@@ -209,7 +245,10 @@ class TestInTheSandbox:
         script = """touch new a.secret; git add -A; git commit -qm new
             git log -1 --format=%ae; git ls-files new a.secret; grep -h hush /etc/gitconfig*"""
         command = shlex.join([*user.juneau, "--allow-write=.git", "sh", "-c", script])
-        assert user.shell(f"HOME={home} {command}").stdout.split() == ["ada@work.test", "new"]
+        assert user.shell(f"HOME={home} XDG_CONFIG_HOME={xdg} {command}").stdout.split() == [
+            "ada@work.test",
+            "new",
+        ]
 
     def test_a_planted_link_is_not_copied_as_the_ignore_file(self, user, cwd, project):
         home = cwd.parent / "hidden"
@@ -226,6 +265,18 @@ class TestInTheSandbox:
         assert (done.returncode, "Git would run this hook" in done.stderr) == (0, True), done.stderr
         assert not (cwd / "a/b/.git/hooks/pre-commit").exists()
         assert (cwd / "a").stat().st_mode & 0o777 == 0o100
+
+    def test_a_closed_file_hides_nothing(self, caller, cwd, project):
+        done = caller.run(
+            *project, "sh", "-ec", FUNCTIONS + "git init -q a; monitor a/.git/config; chmod 0 a/.git/config"
+        )
+        assert (done.returncode, "juneau cannot read this file" in done.stderr) == (0, True), done.stderr
+        assert not (cwd / "a/.git/config").exists()
+
+    def test_git_reads_new_settings_after_the_run(self, caller, cwd, project):
+        done = caller.run(*project, "sh", "-ec", FUNCTIONS + "git init -q a; monitor a/.git/config")
+        assert (done.returncode, "the new file lacks the settings" in done.stderr) == (0, True), done.stderr
+        assert "filemode" in (cwd / "a/.git/config").read_text()
 
     def test_a_place_that_cannot_be_checked_fails_the_run(self, user, cwd):
         code = "import os\nfor _ in range(20): os.mkdir('d' * 200); os.chdir('d' * 200)"
