@@ -6,9 +6,9 @@
                                                ├─ `proxied`: allowed names behind the machine's HTTP proxy
                                                └─ `egress`: kernel sockets to allowed addresses
 
-Start reading at `session`, which goes through one run from its start to its end, without privileges.
-`gateway` joins the parts of the diagram. The launcher, a process of its own, makes the `sandbox` that
-`confinement` describes. `job` relays signals and the `terminal`. See docs/decisions/0068-untrusted-code.md.
+Start reading at `session`, which goes through one run from its start to its end, without privileges. The
+folder `gateway` has the diagram's parts, `sandbox` what confines the command, `keys` the option --key, and
+`git` the protection of hooks and settings. See docs/decisions/0068-untrusted-code.md.
 """
 
 from __future__ import annotations
@@ -53,9 +53,7 @@ class Served(NamedTuple):
     """The subset of `ports` at which juneau terminates TLS, with a certificate that the sandbox trusts."""
     offers_http2: bool = False
     local_port: int = 0
-    """The port of the target if that is a server on the machine's loopback (`localhost:PORT`), or 0 if the
-    target is Python code.
-    """
+    """The port of a target on the machine's loopback (`localhost:PORT`), or 0 if it is Python code."""
 
 
 class Network(NamedTuple):
@@ -64,17 +62,14 @@ class Network(NamedTuple):
     """
 
     allowed: Sequence[tuple[str, tuple[int, ...]]] = ()
-    """The values of --allow, as pairs of a domain pattern and its ports, such as `("*.example.com", (443,))`.
-    """
+    """The values of --allow, as pairs of a pattern and its ports, such as `("*.example.com", (443,))`."""
     private: Sequence[IPv4Network] = ()
     learns: bool = False
     served: Sequence[Served] = ()
     published: Sequence[tuple[int, int]] = ()
     """The published ports, as pairs of a port on the machine's loopback and the command's port behind it."""
     opened: Sequence[tuple[int, int]] = ()
-    """The machine's ports that the command may use, as pairs of a port on the sandbox's loopback and the
-    machine's port behind it.
-    """
+    """The ports of --allow-loopback, as pairs of a port in the sandbox and the machine's port behind it."""
     impairment: Impairment | None = None
     capture: Path | None = None
     seed: int = 0

@@ -20,8 +20,7 @@ from juneau.run.git_settings import CallersSettings
 CANNOT_RUN: Final = 126
 NOT_FOUND: Final = 127
 _IGNORED_BY_PYTHON: Final = {signal.SIGPIPE, signal.SIGXFSZ}
-"""The signals that Python ignores from its start on, so that we cannot tell whether the caller ignored them.
-"""
+"""Python ignores these from its start on, so we cannot tell whether the caller ignored them."""
 
 
 class Command:

@@ -60,9 +60,7 @@ class Files(NamedTuple):
     hidden: Sequence[Path] = ()
     home: Path | None = None
     optional: Collection[Path] = ()
-    """The paths in `readable` and `hidden` that only a profile names. They may be missing, because not every
-    project has them all.
-    """
+    """The paths in `readable` and `hidden` that only a profile names. A project need not have them."""
     profiles: Sequence[Path] = ()
 
 
@@ -87,9 +85,7 @@ class Confinement:
             raise ValueError(f"working directory: {error.strerror}") from None
         self.paths = Paths()
         self.links: dict[Path, Path] = {}
-        """The symbolic links to create in the sandbox, as a map from the link's path to its target. Each
-        target is visible in the sandbox.
-        """
+        """The symbolic links to create in the sandbox, each with its target, which is visible there."""
         self.home = Path(os.path.realpath(files.home)) if files.home else None
         """The real path of the directory of --home on the machine, or None without that option."""
         self.profiles = files.profiles
@@ -427,9 +423,7 @@ def input_path(number: int) -> Path:
 
 
 def _is_of_project(given: Path, files: Files) -> bool:
-    """Return whether only a profile names this path, and names it relative to and below the working
-    directory.
-    """
+    """Return whether only a profile names this path, relative to and below the working directory."""
     return (
         given in files.optional and bool(given.parts) and not given.is_absolute() and ".." not in given.parts
     )

@@ -36,9 +36,7 @@ def own_signal_handler(number: int, handler: Any) -> Iterator[None]:
 
 
 def _block() -> None:
-    """Block our signals during a fork. Python would discard one that reaches the child before `fork` has
-    returned.
-    """
+    """Block our signals, because Python discards one that reaches the child before `fork` has returned."""
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, list(_for_children))
 
 

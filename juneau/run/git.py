@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator
-from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -20,6 +20,7 @@ from juneau.run.paths import read_regular
 _LARGEST_POINTER: Final = 1 << 20
 _LARGEST_INDEX: Final = 1 << 28
 _MOST_DIRECTORIES: Final = 500
+_INNER: Final = ("worktrees", "modules")
 
 
 def tops(path: Path) -> list[Path]:
@@ -103,7 +104,7 @@ def directory_of(top: Path) -> Path:
 def directories(top: Path) -> list[Path]:
     """Return the Git directories of the working tree at `top`, its repository, worktrees and submodules."""
     own = directory_of(top)
-    return list(dict.fromkeys([own, common(own), *_below(common(own))]))
+    return list(dict.fromkeys([own, common(own), *islice(_below(common(own)), _MOST_DIRECTORIES)]))
 
 
 def common(directory: Path) -> Path:
@@ -118,22 +119,13 @@ def trees_of(directory: Path, reader: Reader) -> list[Path]:
     return trees
 
 
-def _below(main: Path) -> list[Path]:
-    """Return the Git directories of the worktrees and submodules below the main Git directory `main`, also
-    nested ones. The search stops once it has found `_MOST_DIRECTORIES`. A submodule's name may contain
-    slashes.
-    """
-    found: list[Path] = []
-    waiting = [main / "worktrees", main / "modules"]
-    while waiting and len(found) < _MOST_DIRECTORIES:
-        with suppress(OSError), os.scandir(waiting.pop()) as entries:
-            for path in [Path(each) for each in entries if each.is_dir(follow_symlinks=False)]:
-                if os.path.lexists(path / "HEAD"):
-                    found.append(path)
-                    waiting += [path / "worktrees", path / "modules"]
-                else:
-                    waiting.append(path)
-    return found
+def _below(main: Path) -> Iterator[Path]:
+    """Yield the Git directories of the worktrees and submodules in `main`, also nested ones."""
+    for start in _INNER:
+        for name, subdirectories, _ in os.walk(main / start):  # a submodule's name may contain slashes
+            if os.path.lexists(f"{name}/HEAD"):
+                yield Path(name)
+                subdirectories[:] = [each for each in subdirectories if each in _INNER]
 
 
 def _real(start: Path, named: str) -> Path:

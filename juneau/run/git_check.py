@@ -269,9 +269,7 @@ def _is_real_directory(path: Path) -> bool:
 
 
 def _is_of_worktree(commondir: Path) -> bool:
-    """Return whether the file is as `git worktree add` writes it: in REPOSITORY/worktrees/NAME, and naming
-    REPOSITORY.
-    """
+    """Return whether the file lies in REPOSITORY/worktrees/NAME and names REPOSITORY, as Git writes it."""
     repository = commondir.parent.parent.parent
     is_in_place = commondir.parent.parent.name == "worktrees" and git.is_directory(repository)
     named = git.text_of(commondir).removesuffix("/")

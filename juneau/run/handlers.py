@@ -132,9 +132,7 @@ class _WithAliases:
 
 
 class _Servers(list[Any]):
-    """A list of servers that acts as one server: `close`, `reset_clients` and `wait_closed` apply to all of
-    them.
-    """
+    """A list of servers that acts as one server: each method applies to all of them."""
 
     is_closed = False
 

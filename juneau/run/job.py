@@ -49,9 +49,7 @@ _HANDLERS_S: Final = 2.0
 
 
 class Job:
-    """The running command. A thread relays its terminals and stops, because a handler may block the event
-    loop.
-    """
+    """The running command. A thread relays its terminals and stops, as a handler may block the event loop."""
 
     def __init__(self, launcher: Launcher, streams: Streams) -> None:
         self._launcher = launcher
@@ -62,9 +60,7 @@ class Job:
         """
         self.is_started = False
         self.status: int | None = None
-        """The command's `Popen.returncode`. It is None until the command has ended and the terminal is
-        restored.
-        """
+        """The command's `Popen.returncode`, or None until it has ended and the terminal is restored."""
         self._in_foreground = False
         self._continued = threading.Event()
         self._last_request = 0
@@ -268,9 +264,7 @@ class Job:
 
 @contextmanager
 def _disposition(number: int, disposition: signal.Handlers) -> Iterator[None]:
-    """Set a signal's disposition for this block. It uses libc, because `signal.signal` works only in the main
-    thread.
-    """
+    """Set a signal's disposition for this block. `signal.signal` would work only in the main thread."""
     before = ctypes.create_string_buffer(256)  # larger than a struct sigaction
     libc.sigaction(number, None, before)
     libc.signal(number, ctypes.c_void_p(int(disposition)))

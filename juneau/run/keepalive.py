@@ -27,9 +27,7 @@ _POLL_S: Final = 1
 _LONGEST_IDLE_S: Final = 32_767
 """Linux's limit for TCP_KEEPIDLE, in seconds."""
 _LONGEST_INTERVAL_S: Final = 75
-"""The longest interval between two keepalive probes to the server, in seconds. It is Linux's default for
-TCP_KEEPINTVL.
-"""
+"""The longest interval between two probes to the server. It is Linux's default for TCP_KEEPINTVL."""
 _PROBES_TO_SERVER: Final = 5
 _PROBES_TO_COMMAND: Final = 127
 """The number of unanswered keepalive probes after which the stack ends a connection on which the command has

@@ -85,9 +85,7 @@ async def stack_on(
 
 @contextmanager
 def held(stack: AsyncStack) -> Iterator[None]:
-    """Queue the packets that arrive during this block, and give them to the stack after it, when its servers
-    listen.
-    """
+    """Queue the packets that arrive in this block, for the stack to get when its servers listen."""
     receive = stack.receive
     waiting = list[tuple[Any, ...]]()
     stack.receive = lambda packet, *rest: waiting.append((bytes(packet), *rest))

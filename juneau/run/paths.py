@@ -65,9 +65,7 @@ class Paths(dict[Path, Access]):
         return self.is_writable(steps[-1]) or any(map(self._can_replace, steps))
 
     def can_redirect(self, name: str | Path) -> bool:
-        """Return whether resolving this path follows a symbolic link in a directory to which the command can
-        write.
-        """
+        """Return whether this path leads through a symbolic link in a writable directory."""
         return any(self.is_writable(link.parent) for link in links_in(name))
 
     def _can_replace(self, entry: Path) -> bool:

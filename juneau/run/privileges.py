@@ -18,9 +18,7 @@ from juneau.run.paths import links_in
 
 
 def can_make_namespaces() -> bool:
-    """Return whether this process may make namespaces without a user namespace. Root in a container usually
-    may not.
-    """
+    """Return whether we may make namespaces without a user namespace. Root in a container often may not."""
     return not missing_privilege()
 
 

@@ -41,9 +41,7 @@ class Streams:
                 raise ValueError(f"--keep-fd {number}: it is not open")
         named = re.findall(r"(?m)(?:^|=)/dev/fd/([0-9]{1,4})$", "\n".join(command))  # as by bash's <(...)
         self._sources = {each: each for each in (0, 1, 2, *kept, *map(int, named)) if _is_inherited(each)}
-        """A map from each descriptor number that the command gets to the descriptor of this process behind
-        it.
-        """
+        """Our descriptors, by the numbers under which the command gets them."""
         self._keeps_stdout = keeps_stdout
         if keeps_stdout and 2 in self._sources:
             self._sources[1] = 2

@@ -79,8 +79,7 @@ class Terminal:
         self._is_stdin = is_stdin
         self.wants_input = False
         self.may_ask = False
-        """Whether the command can ask for input later, by reading the pseudoterminal or changing its modes.
-        """
+        """Whether the command can ask for input later, by reading its terminal or changing the modes."""
         self.is_attached = False
         self.has_relayed_interrupt = False
         self._is_open = False

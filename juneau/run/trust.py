@@ -27,15 +27,11 @@ VARIABLES: Final = {
     **dict.fromkeys(authorities.VARIABLES, authorities.BUNDLE),
     "JAVA_TOOL_OPTIONS": f"-Djavax.net.ssl.trustStore={_FOR_JAVA}",
 }
-"""The environment variables that point programs to our CA files. Many programs have a trust store of their
-own.
-"""
+"""The variables that point programs to our CA files, because many have a trust store of their own."""
 
 
 class Trust:
-    """A new certificate authority, whose key exists only in this process, and the files that make the sandbox
-    trust it.
-    """
+    """A new CA, whose key exists only in this process, and the files that make the sandbox trust it."""
 
     def __init__(self, users: Sequence[bytes] = ()) -> None:
         """`users` has the certificates, as PEM, that the user's variables name."""

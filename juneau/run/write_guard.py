@@ -59,9 +59,7 @@ class WriteGuard:
         self._home = home
         self.is_sealed = False
         self.is_needed: Callable[[str], bool] = lambda name: False
-        """A function that gets the path of a file that a handler is opening, and returns whether the handler
-        cannot be loaded without that file.
-        """
+        """Returns whether a handler cannot be loaded without the file that it is opening."""
         self._protected: list[Path] = []
         self._protect_python()
         sys.addaudithook(self._on_event)

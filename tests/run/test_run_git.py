@@ -186,13 +186,12 @@ def test_without_a_trusted_git_only_settings_that_name_no_path_are_accepted(shel
     os.chdir("main")
     monkeypatch.setattr(git_config, "SYSTEM_PATH", "")
     monkeypatch.setenv("PATH", f"{tmp_path}/main/bin")
-    monkeypatch.setattr(
-        git_config, "content_of", lambda path: Path(path).read_bytes() if path == config else b""
-    )
-    config = tmp_path / "main/.git/config"  # the machine's own files do not count
-    assert not confined().paths.can_change(config)
+    own = tmp_path / "main/.git/config"
+    # The machine's own files must not count.
+    monkeypatch.setattr(git_config, "content_of", lambda path: own.read_bytes() if path == own else b"")
+    assert not confined().paths.can_change(own)
 
-    config.write_text("[include]\npath = ../team\n")
+    own.write_text("[include]\npath = ../team\n")
     with pytest.raises(RunError, match="git not found outside the writable directories"):
         confined()
 
