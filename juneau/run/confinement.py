@@ -122,13 +122,8 @@ class Confinement:
         if files.home is not None:
             self._choose_home(files.home)
 
-        self.env = {
-            "PATH": SYSTEM_PATH,
-            "HOME": self.user.home,
-            "USER": self.user.name,
-            "LOGNAME": self.user.name,
-        }
-        self.env["PWD"] = str(self.cwd)
+        self.env = {"PATH": SYSTEM_PATH, "PWD": str(self.cwd), "HOME": self.user.home}
+        self.env |= {"USER": self.user.name, "LOGNAME": self.user.name}
         self.env |= environment.kept_variables(self.paths)
         self.env |= environment.of_activated(self.paths, SYSTEM_PATH)
         self.env |= map(_variable, env)
@@ -424,9 +419,8 @@ def input_path(number: int) -> Path:
 
 def _is_of_project(given: Path, files: Files) -> bool:
     """Return whether only a profile names this path, relative to and below the working directory."""
-    return (
-        given in files.optional and bool(given.parts) and not given.is_absolute() and ".." not in given.parts
-    )
+    is_below = bool(given.parts) and not given.is_absolute() and ".." not in given.parts
+    return is_below and given in files.optional
 
 
 def _chosen_uid(given: str) -> int:

@@ -18,7 +18,7 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -48,9 +48,7 @@ class Report(NamedTuple):
 
 class GitCheck:
     def __init__(self, paths: Paths, opened: Collection[Path], sources: Sources) -> None:
-        """Record what Git would obey. `opened` has the real paths of --allow-write. If the user has named a
-        configuration or a directory of hooks there, it is left alone.
-        """
+        """Record what Git would obey. What `opened`, the real paths of --allow-write, names is left alone."""
         self._paths = paths
         self._opened = opened
         self._sources = sources
@@ -58,6 +56,8 @@ class GitCheck:
         self._failures: list[str] = []
         self._stamps: dict[Path, tuple[int, ...]] = {}
         """The stamps of the links and of the files to which they lead, by paths with real directories."""
+        self._checks: dict[tuple[Callable[[Path], None], Path], None] = {}
+        """The old paths, each with its check. Root may have found them in files that we cannot read later."""
         self._contents: dict[Path, bytes] = {}
         self._hard_linked: set[Path] = set()
         """The files with a further name, through which the command may write although this one is closed."""
@@ -65,7 +65,7 @@ class GitCheck:
         with ExitStack() as self._undo:
             self._old_directories, trees = self._search()
             for config in sources.configs:
-                self._contents[self._record(config)] = content_of(config)
+                self._contents[self._record(config, self._check_config)] = content_of(config)
             for directory in self._old_directories:
                 with self._reporting(directory):
                     self._record_directory(directory)
@@ -82,11 +82,10 @@ class GitCheck:
         self._failures.clear()
         with ExitStack() as self._undo:
             directories, trees = self._search()
-            for config in self._sources.configs:
-                with self._reporting(config):
-                    self._check_config(config)
-            # The user may repair a Git directory that the command has made incomplete.
-            for directory in dict.fromkeys(self._old_directories + directories):
+            for check, path in self._checks:
+                with self._reporting(path):
+                    check(path)
+            for directory in dict.fromkeys(self._old_directories + directories):  # an old one may lack HEAD
                 with self._reporting(directory):
                     self._check_directory(directory)
             # An old repository without a working tree may be a file of the project, with anyone's settings.
@@ -108,14 +107,17 @@ class GitCheck:
 
     def _record_directory(self, directory: Path, trees: Iterable[Path] = ()) -> None:
         for config in self._sources.configs_of(directory):
-            self._contents[self._record(config)] = content_of(config)
+            self._contents[self._record(config, self._check_config)] = content_of(config)
         for hooks in self._sources.hooks_of(directory, trees):
-            for path in (hooks, *hooks_in(hooks)):
-                self._record(path)
+            if self._record(hooks, self._check_hooks) not in self._opened:
+                for hook in hooks_in(hooks):
+                    self._record(hook, self._check_hook)
         for name in _STEPS:
             self._record(directory / name)
 
-    def _record(self, path: Path) -> Path:
+    def _record(self, path: Path, check: Callable[[Path], None] | None = None) -> Path:
+        if check:
+            self._checks[check, self._paths.resolve_fixed(path)] = None
         real = Path(os.path.realpath(path))
         self._stamps |= {entry: _stamp(entry) for entry in (*links_in(path), real)}
         if os.path.isfile(real) and real.stat().st_nlink > 1:
@@ -171,13 +173,20 @@ class GitCheck:
         for config in self._sources.configs_of(directory):  # each check leaves only the user's includes
             self._check_config(config)
         for hooks in self._sources.hooks_of(directory, trees):
-            if self._without_new_links(hooks) not in self._opened:
-                for hook in filter(None, map(self._written_file, hooks_in(hooks))):
-                    self._disable(hook, "Git would run this hook")
+            self._check_hooks(hooks)
         for name, pattern in _STEPS.items():
             steps = self._written_file(directory / name)
             if steps and re.search(pattern, content_of(steps)):
                 self._disable(steps, "Git would run a program when it continues")
+
+    def _check_hooks(self, hooks: Path) -> None:
+        if self._without_new_links(hooks) not in self._opened:
+            for hook in hooks_in(hooks):
+                self._check_hook(hook)
+
+    def _check_hook(self, hook: Path) -> None:
+        if real := self._written_file(hook):
+            self._disable(real, "Git would run this hook")
 
     def _check_config(self, config: Path) -> None:
         real = self._written_file(config)
@@ -258,9 +267,8 @@ class GitCheck:
         except OSError as error:
             self._failures.append(f"cannot disable {str(entry)!r}: {error.strerror} (do not run Git there)")
             return False
-        self._done.append(
-            f"renamed {str(entry)!r}, which the command may have written, to {new_name!r}: {reason}"
-        )
+        line = f"renamed {str(entry)!r}, which the command may have written, to {new_name!r}: {reason}"
+        self._done.append(line)
         return True
 
 

@@ -101,9 +101,7 @@ class Sources:
 
 
 def hooks_in(directory: Path) -> list[Path]:
-    """Return the hooks in a directory of hooks. Git gains new names, so each file counts, apart from the
-    samples and those that `git_check` has renamed.
-    """
+    """Return all files but the samples and those that we have renamed, because Git gains new names."""
     with suppress(OSError):
         names = [name for name in os.listdir(directory) if not re.search(r"\.(sample|untrusted-\w+)\Z", name)]
         return [directory / name for name in sorted(names) if not os.path.isdir(directory / name)]

@@ -59,7 +59,7 @@ class Paths(dict[Path, Access]):
 
     def can_change(self, name: str | Path) -> bool:
         """Return whether the command can change or create the file, or replace an entry on the way to it."""
-        steps = list(_steps(name))
+        steps = [step for step, _ in _steps(name)]
         if not steps:
             return False
         return self.is_writable(steps[-1]) or any(map(self._can_replace, steps))
@@ -67,6 +67,11 @@ class Paths(dict[Path, Access]):
     def can_redirect(self, name: str | Path) -> bool:
         """Return whether this path leads through a symbolic link in a writable directory."""
         return any(self.is_writable(link.parent) for link in links_in(name))
+
+    def resolve_fixed(self, name: Path) -> Path:
+        """Resolve the links in the path, up to the first entry that the command can replace."""
+        found = (step.joinpath(*rest) for step, rest in _steps(name) if self._can_replace(step))
+        return next(found, Path(os.path.realpath(name)))
 
     def _can_replace(self, entry: Path) -> bool:
         return self.is_writable(entry.parent) and not any(each.is_relative_to(entry) for each in self)
@@ -108,11 +113,11 @@ def read_regular(path: str | Path, most: int) -> bytes:
 
 def links_in(name: str | Path) -> list[Path]:
     """Return the symbolic links that the kernel would follow to open the file."""
-    return [step for step in _steps(name) if os.path.islink(step)]
+    return [step for step, _ in _steps(name) if os.path.islink(step)]
 
 
-def _steps(name: str | Path) -> Iterator[Path]:
-    """Yield each directory entry that the kernel would visit to open the file."""
+def _steps(name: str | Path) -> Iterator[tuple[Path, list[str]]]:
+    """Yield each directory entry that the kernel would visit to open the file, with the rest of the path."""
     if not os.path.isabs(name):
         name = os.path.join(os.getcwd(), name)
     here = Path("/")
@@ -123,7 +128,7 @@ def _steps(name: str | Path) -> Iterator[Path]:
         if part in ("", "."):
             continue
         step = here.parent if part == ".." else here / part
-        yield step
+        yield step, rest
         try:
             target = os.readlink(step)
         except OSError:

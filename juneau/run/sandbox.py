@@ -138,7 +138,7 @@ class Sandbox:
                 each.close()
             paths = self._confinement.with_home()
             if not os.geteuid():
-                # Not the inner ones: `reveal` would cover a directory above them that the command has closed.
+                # Not the inner ones: `reveal` would cover a closed directory above them, which we search.
                 outer = [each for each in paths if not any(map(paths.is_writable, each.parents))]
                 privileges.reveal(list(filter(paths.is_writable, outer)), self._confinement.user)
                 self._confinement.user.become()
@@ -259,9 +259,7 @@ class Sandbox:
     def _check_hidden(self) -> None:
         for path, cover in self._covers.items():
             if self._identity(path) not in (cover, errno.ENOENT):
-                self._error = (
-                    f"--hide {path}: it was replaced, and so became visible (start the command again)"
-                )
+                self._error = f"--hide {path}: it was replaced, and so became visible (start again)"
                 with suppress(ProcessLookupError):
                     pidfd_send_signal(self._first, signal.SIGKILL)
 

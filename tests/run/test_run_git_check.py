@@ -10,7 +10,7 @@ import pytest
 
 from juneau.run.confinement import Confinement, Files
 from juneau.run.git_check import GitCheck
-from tests.run.run_machine import TIMEOUT_S, UID
+from tests.run.run_machine import TIMEOUT_S, UID, Caller
 
 pytestmark = pytest.mark.slow
 
@@ -265,6 +265,16 @@ class TestInTheSandbox:
         assert (done.returncode, "Git would run this hook" in done.stderr) == (0, True), done.stderr
         assert not (cwd / "a/b/.git/hooks/pre-commit").exists()
         assert (cwd / "a").stat().st_mode & 0o777 == 0o100
+
+    def test_the_settings_of_root_count_although_the_user_cannot_read_them(self, machine, cwd, project):
+        home = cwd.parent / "root"
+        home.mkdir(0o700)
+        (home / ".gitconfig").write_text("[include]\npath = team\n[core]\nhooksPath = ~/hooks\n")
+        for name in ("team", "hooks"):
+            (home / name).symlink_to(cwd / name)
+        script = FUNCTIONS + "monitor team; hook hooks"
+        Caller(machine, cwd, sudo=True).ok(*project, "sh", "-ec", script, env={"HOME": str(home)})
+        assert ((cwd / "team").read_text(), (cwd / "hooks/pre-commit").exists()) == ("", False)
 
     def test_a_closed_file_hides_nothing(self, caller, cwd, project):
         done = caller.run(
