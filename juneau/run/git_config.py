@@ -92,7 +92,7 @@ class Reader:
         failure = f"let Git read {str(file)!r}"
         if not self.programs:
             raise RunError(f"{failure}: git not found outside the writable directories (apt install git)")
-        command = [self.programs[0], "--no-pager", *arguments]
+        command = [str(self.programs[0]), "--no-pager", *arguments]
         options |= {"env": {"GIT_CONFIG_NOSYSTEM": "1", **env}, "cwd": "/", "timeout": _TIMEOUT_S}
         try:
             done = subprocess.run(command, capture_output=True, check=False, **options)

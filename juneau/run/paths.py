@@ -23,6 +23,7 @@ SYSTEM: Final = tuple(
     map(Path, ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/etc", "/sys"))
 )
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_SYSTEM_SET: Final = frozenset(SYSTEM)
 _MOST_LINKS: Final = 40
 
 
@@ -44,7 +45,7 @@ class Paths(dict[Path, Access]):
         for each in (path, *path.parents):
             if each in self:
                 return self[each]
-            if each in SYSTEM:
+            if each in _SYSTEM_SET:
                 return Access.READ
         return None
 

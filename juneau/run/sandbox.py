@@ -14,7 +14,6 @@ It outlives the sandbox, even if the main process is killed. So it has a child r
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import json
 import os
@@ -67,8 +66,7 @@ class Sandbox:
         self._env: Mapping[str, str] = {}
         self._terminal: int | None = None
         """The slave descriptor of the session's controlling terminal, or None if it has none."""
-        self._covers: dict[Path, object] = {}
-        """The `_identity` of each hidden path when the sandbox was made."""
+        self._hidden = confinement.paths.hidden()
         self._error = ""
         self._pid = 0
         """The command's pid while it exists, and otherwise 0."""
@@ -211,7 +209,6 @@ class Sandbox:
         for kind in kinds:
             self._namespaces[kind] = os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY)
         self._namespaces["root"] = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY)
-        self._covers = {path: self._identity(path) for path in confinement.paths.hidden()}
 
     def _kill(self) -> None:
         with suppress(ProcessLookupError):
@@ -257,26 +254,25 @@ class Sandbox:
                 return status
 
     def _check_hidden(self) -> None:
-        for path, cover in self._covers.items():
-            if self._identity(path) not in (cover, errno.ENOENT):
-                self._error = f"--hide {path}: it was replaced, and so became visible (start again)"
-                with suppress(ProcessLookupError):
-                    pidfd_send_signal(self._first, signal.SIGKILL)
+        for path in filter(self._is_visible, self._hidden):
+            self._error = f"--hide {path}: it was replaced, and so became visible (start again)"
+            with suppress(ProcessLookupError):
+                pidfd_send_signal(self._first, signal.SIGKILL)
 
-    def _identity(self, path: Path) -> object:
-        """Return the device and the inode that the command sees at this path, or the number of an error."""
+    def _is_visible(self, path: Path) -> bool:
+        """Return whether the command sees the machine's file at this path, or keeps us from finding out."""
         try:
-            found = os.lstat(path.relative_to("/"), dir_fd=self._namespaces["root"])
+            inside = os.lstat(path.relative_to("/"), dir_fd=self._namespaces["root"])
+            return os.path.samestat(inside, path.lstat())
         except OSError as error:
-            return error.errno
-        return found.st_dev, found.st_ino
+            return not isinstance(error, FileNotFoundError)
 
     def _step(self) -> None:
         """Wait for SIGCHLD or for a request of the main process, and carry out the request. If another
         process has continued the stopped command, also send SIGCONT to the main process, and wait at most
         `_WAKE_S`. That is also the longest wait while there are hidden paths to check.
         """
-        timeout = _WAKE_S if self._covers else None
+        timeout = _WAKE_S if self._hidden else None
         if self._awaits_resume and not self._is_stopped:
             # Another process has continued the command. We repeat this: the main one may be about to stop.
             pidfd_send_signal(self._main, signal.SIGCONT)

@@ -209,7 +209,7 @@ def print_profile(tmp_path, content, *arguments):
         (b"\xff\xfea", "not text in UTF-8"),
         (b"allow = ['https://a.test']", "--allow: 'https://a.test'"),
         pytest.param(b"#" * (2 << 20), "larger than 1 MiB", id="large"),
-        pytest.param(b"a." * 200_000 + b"a = 1", "a dotted name with more than 16 parts", id="long key"),
+        pytest.param(b"a." * 200_000 + b"a = 1", "more than 100,000 fields", id="long key"),
     ],
 )
 def test_a_wrong_profile_is_named(tmp_path, content, cause):

@@ -22,6 +22,7 @@ BASH = "bash", "--norc", "-i"
 def shell(request, user):
     run = shlex.join([*user.juneau, "--"]) if request.param == "inside" else ""
     env = {"RUN": run, "PS1": PROMPT, "TERM": "dumb", "HISTFILE": "", "PATH": "/usr/bin:/bin"}
+    env["PYTHONPATH"] = user.env.get("PYTHONPATH", "")
     with ExitStack() as stack:
         master, slave = os.openpty()
         os.fchown(slave, UID, -1)
