@@ -406,7 +406,7 @@ def test_a_key_in_the_settings_of_git_stops_the_run(user, cwd, setting):
     (cwd / ".git").mkdir()
     (cwd / ".git/config").write_text(setting)
     error = (
-        "error: the command could read the key of GH_TOKEN in .git/config (remove the key from .git/config)\n"
+        "error: the command could read the key of GH_TOKEN in .git/config (remove the secret from .git/config)\n"
     )
     assert user.run("--key=GH_TOKEN@github.com", "true").stderr == error
 

@@ -147,6 +147,7 @@ def test_an_editor_in_tmux(user, cwd, require_programs):
     def tmux(*arguments):
         command = ["tmux", "-f", "/dev/null", "-S", cwd.parent / "hidden/tmux", *arguments]
         env = {"PS1": PROMPT, "HISTFILE": "", "PATH": "/usr/bin:/bin", "RUN": shlex.join(user.juneau)}
+        env["PYTHONPATH"] = user.env.get("PYTHONPATH", "")
         return user.machine.inside(lambda: subprocess.check_output(command, cwd=cwd, env=env, text=True))
 
     def expect(text, *keys):
