@@ -15,7 +15,7 @@ from juneau.linux import capabilities, mounts
 from juneau.linux.libc import checked, libc
 from juneau.run import etc_files
 from juneau.run.confinement import Confinement
-from juneau.run.git_settings import CallersSettings
+from juneau.run.git.settings import CallersSettings
 
 CANNOT_RUN: Final = 126
 NOT_FOUND: Final = 127

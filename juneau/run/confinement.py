@@ -7,7 +7,7 @@ followed such a link, the command would choose what the next run mounts or hides
 `Confinement` therefore works on real paths, which it collects in `paths`. A path behind a symbolic link is
 accepted only if its target has the same access anyway. Each writable directory above a mount becomes a mount
 point too, so that the command cannot rename it. A Git repository is read-only unless --allow-write names
-its `.git`, and its hooks and configuration are read-only even then. `git_check` handles what no mount can.
+its `.git`, and its hooks and configuration are read-only even then. `git.check` handles what no mount can.
 
 A change must keep this rule: no file that the command can write may give a later run more access. Where that
 cannot be ensured, refuse to start or warn. SECURITY.md lists the promises.
@@ -33,8 +33,8 @@ from typing import Final, NamedTuple, TypeAlias
 from juneau.linux import seccomp
 from juneau.linux.user import NOBODY, User
 from juneau.run import RunError, environment, git, home
-from juneau.run.git_config import Reader
-from juneau.run.git_sources import Sources
+from juneau.run.git.config import Reader
+from juneau.run.git.sources import Sources
 from juneau.run.paths import SYSTEM, SYSTEM_PATH, Access, Paths, callers_home, is_direct
 
 _KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))

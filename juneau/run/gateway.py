@@ -125,14 +125,14 @@ class Gateway:
             self.own_files.append(network.capture)
 
     def _serve_keys(self, keys: Keys, trust: Trust) -> None:
-        from juneau.run import git_login
+        from juneau.run.git import login
         from juneau.run.key_hosts import KeyHosts
 
         dns = self._dns
         self._keyed = KeyHosts(keys, self._network, trust, dns.real_addresses, self._proxied, self._uploads)
-        for_git = git_login.settings(keys, lambda host, port: port in dns.allowed_ports(host))
-        self.files = self.files | {git_login.FILE: for_git}
-        self.git_env = git_login.VARIABLES
+        for_git = login.settings(keys, lambda host, port: port in dns.allowed_ports(host))
+        self.files = self.files | {login.FILE: for_git}
+        self.git_env = login.VARIABLES
 
     def _hint(self, flow: Flow) -> str:
         hint = advice.for_proxy(flow, self._network.proxies)

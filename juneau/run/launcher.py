@@ -14,7 +14,7 @@ from juneau.run import RunError, say
 from juneau.run.channel import in_memory, pair, receive, send
 from juneau.run.command import Command
 from juneau.run.confinement import Confinement
-from juneau.run.git_check import Report
+from juneau.run.git.check import Report
 from juneau.run.sandbox import Sandbox
 
 _MOST_LINES: Final = 30
@@ -115,7 +115,7 @@ class Launcher:
         send(self.channel, ["resume"])
 
     def close(self) -> None:
-        """Kill all processes of the sandbox, wait for that and for the `git_check`, and print its report."""
+        """Kill all processes of the sandbox, wait for that and for the `git.check`, and print its report."""
         self.channel.shutdown(socket.SHUT_RDWR)  # a child that a handler has forked has a copy
         self.channel.close()
         self._sockets.close()

@@ -9,7 +9,7 @@ orphaned, and the kernel would ignore Ctrl-Z.
 
 A mount covers a file, and not its name. So the launcher ends the run if an editor replaces a hidden file.
 
-It outlives the sandbox, even if the main process is killed. So it has a child run the `git_check` at the end.
+It outlives the sandbox, even if the main process is killed. So it has a child run the `git.check` at the end.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from juneau.run import RunError, advice, privileges, veth
 from juneau.run.channel import in_memory, pair, receive, send
 from juneau.run.command import CANNOT_RUN, Command, join
 from juneau.run.confinement import Confinement, input_path
-from juneau.run.git_check import GitCheck
+from juneau.run.git.check import GitCheck
 from juneau.run.terminal import open_slave
 
 _NS_GET_USERNS: Final = 0xB701

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from juneau.base.outbound_proxy import Proxies
-from juneau.run import RunError, advice, git, git_config, key_files
+from juneau.run import RunError, advice, git, key_files
 from juneau.run.confinement import Confinement, Files
+from juneau.run.git import config
 from juneau.run.keys import Keys, Server
 
 pytestmark = pytest.mark.slow
@@ -184,11 +185,11 @@ def test_reading_a_repository_runs_none_of_its_programs(shell, tmp_path, monkeyp
 def test_without_a_trusted_git_only_settings_that_name_no_path_are_accepted(shell, tmp_path, monkeypatch):
     shell(f"{START}; mkdir bin; cp $(command -v git) bin")
     os.chdir("main")
-    monkeypatch.setattr(git_config, "SYSTEM_PATH", "")
+    monkeypatch.setattr(config, "SYSTEM_PATH", "")
     monkeypatch.setenv("PATH", f"{tmp_path}/main/bin")
     own = tmp_path / "main/.git/config"
     # The machine's own files must not count.
-    monkeypatch.setattr(git_config, "content_of", lambda path: own.read_bytes() if path == own else b"")
+    monkeypatch.setattr(config, "content_of", lambda path: own.read_bytes() if path == own else b"")
     assert not confined().paths.can_change(own)
 
     own.write_text("[include]\npath = ../team\n")

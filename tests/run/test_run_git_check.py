@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from juneau.run.confinement import Confinement, Files
-from juneau.run.git_check import GitCheck
+from juneau.run.git.check import GitCheck
 from tests.run.run_machine import TIMEOUT_S, UID, Caller
 
 pytestmark = pytest.mark.slow

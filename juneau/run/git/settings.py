@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from juneau.run.git_config import Setting, as_file, content_of
-from juneau.run.git_sources import Sources, in_xdg
+from juneau.run.git.config import Setting, as_file, content_of
+from juneau.run.git.sources import Sources, in_xdg
 from juneau.run.paths import Paths, callers_home, links_in
 
 _MOST_FILES: Final = 50

@@ -5,7 +5,7 @@ in a Git directory that it may write, and the hooks and configuration of a repos
 writable directory. `git status` even enters such a repository by itself, if the index lists it as a
 submodule.
 
-So `GitCheck` records what `git_sources` names before the command starts, with each symbolic link on the way,
+So `GitCheck` records what `git.sources` names before the command starts, with each symbolic link on the way,
 and compares it when the sandbox's last process has ended. It deletes nothing: a file or link is renamed, and
 a configuration is then written again without its new settings that might run a program.
 
@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.run import RunError, git
-from juneau.run.git_config import Setting, as_file, content_of
-from juneau.run.git_sources import Sources, hooks_in
+from juneau.run.git.config import Setting, as_file, content_of
+from juneau.run.git.sources import Sources, hooks_in
 from juneau.run.paths import Paths, links_in
 
 _LONGEST_DIRECTORY: Final = 3800

@@ -2,7 +2,7 @@
 
 A path counts whether or not it exists, an include whatever its condition, and a value even if a later one
 overrides it. The paths keep their symbolic links, because a command that replaces one chooses the file.
-`confinement` makes read-only what exists, and `git_check` disables what the command has written anyway.
+`confinement` makes read-only what exists, and `git.check` disables what the command has written anyway.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from juneau.run import git
-from juneau.run.git_config import Reader
+from juneau.run.git.config import Reader
 from juneau.run.paths import callers_home
 
 

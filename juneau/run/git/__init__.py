@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from juneau.run.git_config import Reader
+from juneau.run.git.config import Reader
 from juneau.run.paths import read_regular
 
 _LARGEST_POINTER: Final = 1 << 20
