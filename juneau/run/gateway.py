@@ -23,11 +23,11 @@ from juneau.netstack.aio import AsyncStack, monotonic_us
 from juneau.netstack.aio.forwarder import Forwarder, TcpRequest, UdpFlow
 from juneau.netstack.capture import Capture
 from juneau.run import CIDR, Network, RunError, Served, advice, link, say
-from juneau.run.base_urls import BaseUrls
 from juneau.run.dns import MAX_NAMES, MachineDns, rules_of
 from juneau.run.egress import Egress, Grants
 from juneau.run.handlers import Handlers, addresses_of
 from juneau.run.keys import TLS_PORT
+from juneau.run.keys.base_urls import BaseUrls
 from juneau.run.local_servers import LocalServers
 from juneau.run.proxied import Proxied
 from juneau.run.tls import TlsServer
@@ -126,7 +126,7 @@ class Gateway:
 
     def _serve_keys(self, keys: Keys, trust: Trust) -> None:
         from juneau.run.git import login
-        from juneau.run.key_hosts import KeyHosts
+        from juneau.run.keys.key_hosts import KeyHosts
 
         dns = self._dns
         self._keyed = KeyHosts(keys, self._network, trust, dns.real_addresses, self._proxied, self._uploads)

@@ -97,7 +97,7 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
         hints += more_hints
         git_hints = [*advice.for_commits(confinement)]
         if network.keys or network.proxies.addresses:
-            from juneau.run import key_files
+            from juneau.run.keys import key_files
 
             key_files.check(network.keys or Keys(), network.proxies, confinement)
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would land where the command reads

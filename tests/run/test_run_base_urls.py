@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from juneau.run.base_urls import BaseUrls
 from juneau.run.keys import Keys, parse
+from juneau.run.keys.base_urls import BaseUrls
 
 GATEWAY = {"OPENAI_BASE_URL": "https://ada:secret@llm.corp.test:8443/v1"}
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from juneau.base.outbound_proxy import Proxies
-from juneau.run import RunError, advice, git, key_files
+from juneau.run import RunError, advice, git
 from juneau.run.confinement import Confinement, Files
 from juneau.run.git import config
-from juneau.run.keys import Keys, Server
+from juneau.run.keys import Keys, Server, key_files
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from juneau.base.outbound_proxy import Proxies
-from juneau.run import key_files
+from juneau.run.keys import key_files
 from juneau.run.paths import Access, Paths
 from tests.docs.doc_blocks import block
 from tests.run.keyed_apis import GIT_KEY, GUIDE, KEY, keyed_caller, keyed_machine, new_repository
@@ -405,9 +405,7 @@ def test_the_user_learns_if_the_command_has_found_the_key(user, machine, cwd):
 def test_a_key_in_the_settings_of_git_stops_the_run(user, cwd, setting):
     (cwd / ".git").mkdir()
     (cwd / ".git/config").write_text(setting)
-    error = (
-        "error: the command could read the key of GH_TOKEN in .git/config (remove the secret from .git/config)\n"
-    )
+    error = "error: the command could read the key of GH_TOKEN in .git/config (remove the secret from .git/config)\n"
     assert user.run("--key=GH_TOKEN@github.com", "true").stderr == error
 
 

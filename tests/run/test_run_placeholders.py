@@ -5,7 +5,7 @@ import base64
 import h11
 import pytest
 
-from juneau.run.placeholders import KeyedHost
+from juneau.run.keys.placeholders import KeyedHost
 from juneau.services.forwarding import request_checks
 from juneau.services.forwarding.masking import mask
 from juneau.services.forwarding.refusal import Refusal

@@ -21,7 +21,7 @@ from juneau.run import COMMAND, Network, Served, advice, say_once
 from juneau.run.calls import Calls
 from juneau.run.egress import why_blocked
 from juneau.run.keys import Keys
-from juneau.run.placeholders import KeyedHost
+from juneau.run.keys.placeholders import KeyedHost
 from juneau.run.proxied import Proxied
 from juneau.run.tls import TlsServer
 from juneau.run.trust import Trust
