@@ -29,26 +29,25 @@ from juneau.run import (
     RunError,
     Served,
     advice,
-    authorities,
     environment,
     etc_files,
-    loopback,
     privileges,
     say,
 )
 from juneau.run.command import NOT_FOUND
 from juneau.run.confinement import Confinement
 from juneau.run.forks import own_signal_handler
+from juneau.run.gateway import authorities, loopback
+from juneau.run.gateway.uploads import Uploads
+from juneau.run.gateway.watchdog import Watchdog
 from juneau.run.job import Job
 from juneau.run.keys import Keys
 from juneau.run.launcher import Launcher
 from juneau.run.streams import Streams
-from juneau.run.uploads import Uploads
-from juneau.run.watchdog import Watchdog
 from juneau.run.write_guard import WriteGuard
 
 if TYPE_CHECKING:
-    from juneau.run.gateway import Gateway
+    from juneau.run.gateway.gateway import Gateway
 
 _GIT_HAS_FAILED: Final = 128
 
@@ -70,7 +69,7 @@ def run(command: Sequence[str], streams: Streams, confinement: Confinement, netw
 
     @cache
     def gateway() -> Gateway:
-        from juneau.run.gateway import Gateway
+        from juneau.run.gateway.gateway import Gateway
 
         return Gateway(network, uploads, undo, users_cas, confinement.env)
 
@@ -240,7 +239,7 @@ def _guard(confinement: Confinement, network: Network) -> WriteGuard:
                 remedy = f"set {variable} to a path outside the directories that the command can write"
                 raise RunError(f"--key: the command could change {path}, which {variable} names ({remedy})")
     if network.handlers:
-        from juneau.run import handler_files
+        from juneau.run.gateway import handler_files
 
         handler_files.guard_imports(guard, [each.target for each in network.handlers])
     return guard

@@ -6,7 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from juneau.run import RunError, handler_files
+from juneau.run import RunError
+from juneau.run.gateway import handler_files
 from juneau.run.paths import Access, Paths
 from juneau.run.write_guard import WriteGuard
 from juneau.services.references import LoadError, resolve

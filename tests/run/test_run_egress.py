@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from juneau.base.splice import splice
-from juneau.run import dns, egress
-from juneau.run.uploads import Uploads
+from juneau.run.gateway import dns, egress
+from juneau.run.gateway.uploads import Uploads
 from juneau.services.dns.message import Rcode
 from tests.timing.waiting import until
 

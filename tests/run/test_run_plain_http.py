@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from juneau.base.outbound_proxy import Proxy
-from juneau.run.calls import Calls, plain_route
-from juneau.run.uploads import Uploads
+from juneau.run.gateway.calls import Calls, plain_route
+from juneau.run.gateway.uploads import Uploads
 from juneau.services.forwarding.upstream import Upstream
 
 CREDENTIAL = base64.b64encode(b"ada:made-up>>>???!!")
@@ -43,8 +43,8 @@ def error(body, *headers, status=b"404 Not Found"):
 def said(monkeypatch):
     """The lines that juneau prints."""
     lines = []
-    monkeypatch.setattr("juneau.run.calls.say_once", lines.append)
-    monkeypatch.setattr("juneau.run.calls.Keepalive", Mock())  # it needs a transport of the stack
+    monkeypatch.setattr("juneau.run.gateway.calls.say_once", lines.append)
+    monkeypatch.setattr("juneau.run.gateway.calls.Keepalive", Mock())  # it needs a transport of the stack
     return lines
 
 

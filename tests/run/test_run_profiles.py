@@ -225,4 +225,4 @@ def test_the_stack_is_loaded_before_a_command_that_may_reach_a_name(user):
     done = user.run(
         "--allow=www.example.com", "sh", "-c", "echo started >&2", env={"PYTHONPROFILEIMPORTTIME": "1"}
     )
-    assert "juneau.run.gateway" in done.stderr.partition("started\n")[0]
+    assert "juneau.run.gateway.gateway" in done.stderr.partition("started\n")[0]

@@ -18,14 +18,14 @@ from juneau.model.flow_reports import Flow
 from juneau.netstack.aio.forwarder import TcpRequest
 from juneau.netstack.aio.streams import StreamProtocol, StreamReader
 from juneau.run import COMMAND, Network, Served, advice, say_once
-from juneau.run.calls import Calls
-from juneau.run.egress import why_blocked
+from juneau.run.gateway.calls import Calls
+from juneau.run.gateway.egress import why_blocked
+from juneau.run.gateway.proxied import Proxied
+from juneau.run.gateway.tls import TlsServer
+from juneau.run.gateway.trust import Trust
+from juneau.run.gateway.uploads import Uploads
 from juneau.run.keys import Keys
 from juneau.run.keys.placeholders import KeyedHost
-from juneau.run.proxied import Proxied
-from juneau.run.tls import TlsServer
-from juneau.run.trust import Trust
-from juneau.run.uploads import Uploads
 from juneau.services.forwarding import upstream
 from juneau.services.forwarding.refusal import Reason, Refusal
 from juneau.services.forwarding.upstream import Upstream

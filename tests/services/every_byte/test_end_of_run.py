@@ -49,11 +49,11 @@ if host.startswith("api"):
     sock.sendall(f"PUT / HTTP/1.1\\r\\nHost: {host}\\r\\nContent-Length: {len(data)}\\r\\n\\r\\n".encode())
 sock.sendall(data)
 """
-JUNEAU = """import runpy, signal, juneau.base.last_data, juneau.run.uploads
+JUNEAU = """import runpy, signal, juneau.base.last_data, juneau.run.gateway.uploads
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
 {patch}
 juneau.base.last_data.STALL_S = {stall_s}
-juneau.run.uploads._NOTICE_S = 0
+juneau.run.gateway.uploads._NOTICE_S = 0
 runpy.run_module("juneau.cli.main", run_name="__main__")
 """
 """juneau, with a notice as soon as the command has ended."""
@@ -218,9 +218,9 @@ def test_a_run_fails_if_the_server_leaves_while_the_proxy_has_the_whole_body(use
         assert "was not delivered" in process.stderr.read()
 
 
-LATE_CONNECT = """import asyncio, juneau.run.calls
+LATE_CONNECT = """import asyncio, juneau.run.gateway.calls
 from juneau.services.forwarding import upstream
-juneau.run.calls._AFTER_CLOSE_S = 0.05
+juneau.run.gateway.calls._AFTER_CLOSE_S = 0.05
 async def late(*args, connect=upstream.connect, **options):
     await asyncio.sleep(1)
     return await connect(*args, **options)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from juneau.model.domain_patterns import parse_name, patterns_matching
 from juneau.model.ids import ServiceId, TenantId
 from juneau.model.name_grants import GatewayNames, NameRule, gateway_port, gateway_rule_id
-from juneau.run.egress import GRANT_S, Grants
+from juneau.run.gateway.egress import GRANT_S, Grants
 from juneau.services.dns import names
 from juneau.services.dns.message import (
     TCP_MAX,

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from typing import Final, TypeAlias
 
 from juneau.base.splice import reset_on_close, splice
-from juneau.run.uploads import Upload, Uploads
+from juneau.run.gateway.uploads import Upload, Uploads
 
 _HOSTS: Final = {socket.AF_INET: "127.0.0.1", socket.AF_INET6: "::1"}
 _CONNECTIONS: Final = 1024

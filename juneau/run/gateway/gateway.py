@@ -22,16 +22,17 @@ from juneau.model.flow_reports import Flow, FlowReports
 from juneau.netstack.aio import AsyncStack, monotonic_us
 from juneau.netstack.aio.forwarder import Forwarder, TcpRequest, UdpFlow
 from juneau.netstack.capture import Capture
-from juneau.run import CIDR, Network, RunError, Served, advice, link, say
-from juneau.run.dns import MAX_NAMES, MachineDns, rules_of
-from juneau.run.egress import Egress, Grants
-from juneau.run.handlers import Handlers, addresses_of
+from juneau.run import CIDR, Network, RunError, Served, advice, say
+from juneau.run.gateway import link
+from juneau.run.gateway.dns import MAX_NAMES, MachineDns, rules_of
+from juneau.run.gateway.egress import Egress, Grants
+from juneau.run.gateway.handlers import Handlers, addresses_of
+from juneau.run.gateway.local_servers import LocalServers
+from juneau.run.gateway.proxied import Proxied
+from juneau.run.gateway.tls import TlsServer
+from juneau.run.gateway.uploads import Uploads
 from juneau.run.keys import TLS_PORT
 from juneau.run.keys.base_urls import BaseUrls
-from juneau.run.local_servers import LocalServers
-from juneau.run.proxied import Proxied
-from juneau.run.tls import TlsServer
-from juneau.run.uploads import Uploads
 from juneau.services import Registry, ServiceError, library_logs, members
 from juneau.services.hosting.process import prepare
 from juneau.services.hosting.task_exits import contain_exits
@@ -40,8 +41,8 @@ from juneau.services.runtime import standalone
 from juneau.services.runtime.service_manager import ServiceManager
 
 if TYPE_CHECKING:
+    from juneau.run.gateway.trust import Trust
     from juneau.run.keys import Keys
-    from juneau.run.trust import Trust
 
 _VPC: Final = "run"
 _ID: Final = 2
@@ -111,7 +112,7 @@ class Gateway:
         self._tls: dict[Served, TlsServer] = {}
         with_tls = [each for each in network.served if each.tls_ports]
         if with_tls or network.keys:
-            from juneau.run import trust
+            from juneau.run.gateway import trust
 
             made = trust.Trust(users_cas)
             self.files = made.files

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from juneau.run import CIDR, COMMAND, CONNECTIONS, RunError, Served
-from juneau.run.tls import TlsServer
+from juneau.run.gateway.tls import TlsServer
 from juneau.services import VirtualService
 from juneau.services.framework import HANDLER_OFFSET
 from juneau.services.hosting.apps import interface_of, required_arguments

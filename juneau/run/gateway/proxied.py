@@ -19,8 +19,9 @@ from typing import Final, cast
 
 from juneau.base.outbound_proxy import Proxy, ProxyRefusal
 from juneau.netstack.aio.forwarder import TcpRequest
-from juneau.run import Network, egress, say_once
-from juneau.run.uploads import Uploads
+from juneau.run import Network, say_once
+from juneau.run.gateway import egress
+from juneau.run.gateway.uploads import Uploads
 
 _MADE_UP: Final = IPv4Network("11.81.0.0/16")
 """Like the subnet of the command's link, it is neither routed on the internet nor private."""
@@ -125,7 +126,7 @@ class Proxied:
 
     async def _forward_calls(self, request: TcpRequest, name: str, proxy: Proxy) -> None:
         # These imports would delay the start of every run.
-        from juneau.run.calls import Calls, plain_route
+        from juneau.run.gateway.calls import Calls, plain_route
         from juneau.services.forwarding.upstream import Upstream
 
         try:

@@ -15,8 +15,8 @@ from contextlib import ExitStack, closing, suppress
 from typing import Final
 
 from juneau.run import advice, say_once
-from juneau.run.keepalive import Keepalive
-from juneau.run.uploads import Uploads, unacknowledged_bytes
+from juneau.run.gateway.keepalive import Keepalive
+from juneau.run.gateway.uploads import Uploads, unacknowledged_bytes
 from juneau.services.forwarding import request_checks, upstream
 from juneau.services.forwarding.client_connection import ClientConnection
 from juneau.services.forwarding.exchange import Route

@@ -18,7 +18,7 @@ from juneau.netstack.aio.tls import TlsTimeouts, ssl_protocol
 from juneau.run import Served, say_once
 
 if TYPE_CHECKING:
-    from juneau.run.trust import Trust
+    from juneau.run.gateway.trust import Trust
 
 _CONTEXTS: Final = 64
 _TIMEOUTS: Final = TlsTimeouts(shutdown=3600)

@@ -10,9 +10,10 @@ from ipaddress import IPv4Address
 
 from juneau.base.splice import splice
 from juneau.netstack.aio.forwarder import TcpRequest
-from juneau.run import Served, egress, loopback, say_once
-from juneau.run.tls import TlsServer
-from juneau.run.uploads import Uploads
+from juneau.run import Served, say_once
+from juneau.run.gateway import egress, loopback
+from juneau.run.gateway.tls import TlsServer
+from juneau.run.gateway.uploads import Uploads
 
 
 class LocalServers:

@@ -20,8 +20,8 @@ from juneau.model.flow_reports import Flow
 from juneau.model.name_grants import gateway_port
 from juneau.netstack.aio.forwarder import Refusal, TcpRequest, UdpFlow
 from juneau.run import CIDR
-from juneau.run.keepalive import Keepalive
-from juneau.run.uploads import Uploads
+from juneau.run.gateway.keepalive import Keepalive
+from juneau.run.gateway.uploads import Uploads
 from juneau.services.proxy.local_address import is_local
 
 GRANT_S: Final = 3600
