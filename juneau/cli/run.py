@@ -21,9 +21,9 @@ from juneau.cli.terminal_output import FAILED, USAGE, fail, handled, need_linux,
 if TYPE_CHECKING:
     from juneau.netstack.impairment import Impairment
     from juneau.run import Network, Served
-    from juneau.run.confinement import Files
     from juneau.run.keys import Keys
     from juneau.run.profile import Options
+    from juneau.run.sandbox.confinement import Files
 
 _T = TypeVar("_T")
 _PCAPNG: Final = b"\n\r\r\n"
@@ -193,8 +193,8 @@ def _run(
 ) -> None:
     from juneau.base.outbound_proxy import Proxies
     from juneau.run import RunError, exit_status, say, session
-    from juneau.run.confinement import Confinement
-    from juneau.run.streams import Streams
+    from juneau.run.sandbox.confinement import Confinement
+    from juneau.run.sandbox.streams import Streams
 
     atexit.register(_flush_or_discard)
     try:
@@ -302,7 +302,7 @@ def _files(options: Options, given: Options, profiles: Sequence[Path]) -> Files:
     `options` combines the command line with the TOML files `profiles`, while `given` has only the command
     line. A path to read or hide that only a profile names need not exist.
     """
-    from juneau.run.confinement import Files
+    from juneau.run.sandbox.confinement import Files
 
     optional = {*options.allow_read, *options.hide} - {*given.allow_read, *given.hide}
     return Files(
@@ -414,7 +414,7 @@ def _direct(text: str) -> Path:
 
     The command of an earlier run may have created such a link.
     """
-    from juneau.run.paths import is_direct
+    from juneau.run.sandbox.paths import is_direct
 
     if not is_direct(Path(text)):
         if os.path.exists(text) and not os.path.exists(os.path.realpath(text)):  # as bash's >(...)

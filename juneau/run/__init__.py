@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from juneau.base.outbound_proxy import Proxies
-from juneau.run.screen import HeldLines
+from juneau.run.sandbox.screen import HeldLines
 
 if TYPE_CHECKING:
     from juneau.netstack.impairment import Impairment

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Final
 
 from juneau.base.sudo import sudo_juneau
 from juneau.model.domain_patterns import parse_name
-from juneau.run import RunError, etc_files, git
-from juneau.run.confinement import Confinement
+from juneau.run import RunError, git
 from juneau.run.keys import TLS_PORT
-from juneau.run.paths import Access, read_untrusted
+from juneau.run.sandbox import etc_files
+from juneau.run.sandbox.confinement import Confinement
+from juneau.run.sandbox.paths import Access, read_untrusted
 
 if TYPE_CHECKING:
     from juneau.base.outbound_proxy import Proxies

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from juneau.run.paths import callers_home
+from juneau.run.sandbox.paths import callers_home
 
 _PATHS: Final = ("allow_read", "allow_write", "hide", "home", "capture")
 _NUMBERS: Final = ("publish", "allow_loopback", "keep_fd", "seed", "user")

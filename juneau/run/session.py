@@ -22,29 +22,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from juneau.linux import glibc_heap
 from juneau.linux.libc import raise_file_limit
-from juneau.run import (
-    CONNECTIONS,
-    FAILED,
-    Network,
-    RunError,
-    Served,
-    advice,
-    environment,
-    etc_files,
-    privileges,
-    say,
-)
-from juneau.run.command import NOT_FOUND
-from juneau.run.confinement import Confinement
-from juneau.run.forks import own_signal_handler
+from juneau.run import CONNECTIONS, FAILED, Network, RunError, Served, advice, say
 from juneau.run.gateway import authorities, loopback
 from juneau.run.gateway.uploads import Uploads
 from juneau.run.gateway.watchdog import Watchdog
-from juneau.run.job import Job
 from juneau.run.keys import Keys
-from juneau.run.launcher import Launcher
-from juneau.run.streams import Streams
-from juneau.run.write_guard import WriteGuard
+from juneau.run.sandbox import environment, etc_files, privileges
+from juneau.run.sandbox.command import NOT_FOUND
+from juneau.run.sandbox.confinement import Confinement
+from juneau.run.sandbox.forks import own_signal_handler
+from juneau.run.sandbox.job import Job
+from juneau.run.sandbox.launcher import Launcher
+from juneau.run.sandbox.streams import Streams
+from juneau.run.sandbox.write_guard import WriteGuard
 
 if TYPE_CHECKING:
     from juneau.run.gateway.gateway import Gateway

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import juneau
 from juneau.linux.user import NOBODY, User
-from juneau.run.privileges import reveal
+from juneau.run.sandbox.privileges import reveal
 
 user, cwd = User.of(int(sys.argv[1]), NOBODY), os.getcwd()
 python = sys.prefix, sys.base_prefix, *sys.path, *juneau.__path__

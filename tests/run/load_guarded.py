@@ -8,8 +8,8 @@ from pathlib import Path
 
 from juneau.run import RunError
 from juneau.run.gateway import handler_files
-from juneau.run.paths import Access, Paths
-from juneau.run.write_guard import WriteGuard
+from juneau.run.sandbox.paths import Access, Paths
+from juneau.run.sandbox.write_guard import WriteGuard
 from juneau.services.references import LoadError, resolve
 
 

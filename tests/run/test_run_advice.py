@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from juneau.run import RunError, home
+from juneau.run import RunError
+from juneau.run.sandbox import home
 from tests.run.keyed_apis import GIT_KEY, KEY, keyed_caller, keyed_machine
 
 pytestmark = [pytest.mark.root(bpf=False), pytest.mark.slow]

@@ -9,9 +9,9 @@ import pytest
 
 from juneau.base.outbound_proxy import Proxies
 from juneau.run import RunError, advice, git
-from juneau.run.confinement import Confinement, Files
 from juneau.run.git import config
 from juneau.run.keys import Keys, Server, key_files
+from juneau.run.sandbox.confinement import Confinement, Files
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from juneau.run.confinement import Confinement, Files
 from juneau.run.git.check import GitCheck
+from juneau.run.sandbox.confinement import Confinement, Files
 from tests.run.run_machine import TIMEOUT_S, UID, Caller
 
 pytestmark = pytest.mark.slow

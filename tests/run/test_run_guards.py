@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from juneau.run import COMMAND, GATEWAY, RunError
-from juneau.run.confinement import Confinement, Files
 from juneau.run.gateway import dns, egress
-from juneau.run.paths import Access, Paths, read_untrusted
-from juneau.run.write_guard import WriteGuard
+from juneau.run.sandbox.confinement import Confinement, Files
+from juneau.run.sandbox.paths import Access, Paths, read_untrusted
+from juneau.run.sandbox.write_guard import WriteGuard
 from juneau.services.dns.message import Rcode
 
 

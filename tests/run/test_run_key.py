@@ -13,7 +13,7 @@ import pytest
 
 from juneau.base.outbound_proxy import Proxies
 from juneau.run.keys import key_files
-from juneau.run.paths import Access, Paths
+from juneau.run.sandbox.paths import Access, Paths
 from tests.docs.doc_blocks import block
 from tests.run.keyed_apis import GIT_KEY, GUIDE, KEY, keyed_caller, keyed_machine, new_repository
 from tests.run.run_machine import PYTHON, TIMEOUT_S, WITH_PYTHON

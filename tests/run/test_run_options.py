@@ -16,9 +16,10 @@ from juneau.cli.main import only
 from juneau.cli.run import _read_profiles, run
 from juneau.linux.user import User
 from juneau.model import denials
-from juneau.run import advice, etc_files
-from juneau.run.confinement import Confinement, Files
+from juneau.run import advice
 from juneau.run.profile import Options
+from juneau.run.sandbox import etc_files
+from juneau.run.sandbox.confinement import Confinement, Files
 
 
 @pytest.mark.parametrize(
@@ -268,8 +269,8 @@ def test_a_handler_cannot_rename_a_file_to_where_the_command_can_write(tmp_path)
     (tmp_path / "secret").touch()
     code = """
 import os, pathlib
-from juneau.run.paths import Access, Paths
-from juneau.run.write_guard import WriteGuard
+from juneau.run.sandbox.paths import Access, Paths
+from juneau.run.sandbox.write_guard import WriteGuard
 WriteGuard(Paths({pathlib.Path("writable").absolute(): Access.WRITE}), None).seal()
 os.rename("secret", "writable/secret")
 """

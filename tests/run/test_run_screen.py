@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from juneau.run.screen import ScreenModes
+from juneau.run.sandbox.screen import ScreenModes
 from tests.run.run_machine import UID
 from tests.run.typed_shell import Shell
 

@@ -47,7 +47,7 @@ from types import FrameType, ModuleType
 from typing import Final
 
 from juneau.run import say_once
-from juneau.run.write_guard import ADVICE, WriteGuard
+from juneau.run.sandbox.write_guard import ADVICE, WriteGuard
 from juneau.services import references
 from juneau.services.references import LoadError, ServiceReference
 

@@ -18,8 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import NoEncryption, pkcs12
 
 from juneau.base.certificates import CertificateAuthority
-from juneau.run.channel import in_memory
 from juneau.run.gateway import authorities
+from juneau.run.sandbox.channel import in_memory
 
 _OWN = "/run/juneau/ca.crt"
 _FOR_JAVA = "/run/juneau/ca-certificates.p12"

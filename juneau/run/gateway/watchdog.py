@@ -9,7 +9,7 @@ import threading
 import time
 
 from juneau.run import FAILED, exit_status, say
-from juneau.run.job import Job
+from juneau.run.sandbox.job import Job
 
 _BLOCKED_S = 5.0
 _START_S = 40.0

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from juneau.run.git.config import Reader
-from juneau.run.paths import read_regular
+from juneau.run.sandbox.paths import read_regular
 
 _LARGEST_POINTER: Final = 1 << 20
 _LARGEST_INDEX: Final = 1 << 28

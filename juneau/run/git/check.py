@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from juneau.run import RunError, git
 from juneau.run.git.config import Setting, as_file, content_of
 from juneau.run.git.sources import Sources, hooks_in
-from juneau.run.paths import Paths, links_in
+from juneau.run.sandbox.paths import Paths, links_in
 
 _LONGEST_DIRECTORY: Final = 3800
 """In a directory with a longer path, the path of a hook might exceed PATH_MAX."""

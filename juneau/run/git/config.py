@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.linux.user import User
 from juneau.run import RunError
-from juneau.run.paths import SYSTEM_PATH, Paths, read_regular
+from juneau.run.sandbox.paths import SYSTEM_PATH, Paths, read_regular
 
 _LARGEST_FILE: Final = 1 << 24
 _TIMEOUT_S: Final = 10

@@ -12,7 +12,7 @@ from typing import Final
 
 from juneau.run.git.config import Setting, as_file, content_of
 from juneau.run.git.sources import Sources, in_xdg
-from juneau.run.paths import Paths, callers_home, links_in
+from juneau.run.sandbox.paths import Paths, callers_home, links_in
 
 _MOST_FILES: Final = 50
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from juneau.run import git
 from juneau.run.git.config import Reader
-from juneau.run.paths import callers_home
+from juneau.run.sandbox.paths import callers_home
 
 
 class Sources:

@@ -17,9 +17,9 @@ from urllib.parse import unquote_to_bytes
 
 from juneau.base.outbound_proxy import Proxies
 from juneau.run import RunError, git, say
-from juneau.run.confinement import Confinement
 from juneau.run.keys import SHORTEST_KEY, Keys
-from juneau.run.paths import SYSTEM, Paths, read_regular
+from juneau.run.sandbox.confinement import Confinement
+from juneau.run.sandbox.paths import SYSTEM, Paths, read_regular
 from juneau.services.forwarding.masking import with_escaped_forms, with_stars
 
 _OF_SHELLS: Final = ("etc/environment", "etc/profile", "etc/profile.d/*", "etc/bash.bashrc")

@@ -42,7 +42,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-from juneau.run.screen import ScreenModes
+from juneau.run.sandbox.screen import ScreenModes
 
 _Modes: TypeAlias = list[Any]
 _IFLAG = 0

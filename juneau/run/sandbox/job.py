@@ -30,9 +30,9 @@ from typing import Final
 from juneau.linux import process_stat, seccomp
 from juneau.linux.libc import libc
 from juneau.run import held_lines, say_once
-from juneau.run.forks import own_signal_handler
-from juneau.run.launcher import Launcher
-from juneau.run.streams import Streams
+from juneau.run.sandbox.forks import own_signal_handler
+from juneau.run.sandbox.launcher import Launcher
+from juneau.run.sandbox.streams import Streams
 
 _FORWARDED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _FORWARDED_IF_UNUSED: Final = (

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 import juneau
 from juneau.run import RunError, say, say_once
-from juneau.run.paths import Access, Paths
+from juneau.run.sandbox.paths import Access, Paths
 
 _FIRST = slice(1)
 _SECOND = slice(1, 2)

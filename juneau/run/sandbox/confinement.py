@@ -32,10 +32,11 @@ from typing import Final, NamedTuple, TypeAlias
 
 from juneau.linux import seccomp
 from juneau.linux.user import NOBODY, User
-from juneau.run import RunError, environment, git, home
+from juneau.run import RunError, git
 from juneau.run.git.config import Reader
 from juneau.run.git.sources import Sources
-from juneau.run.paths import SYSTEM, SYSTEM_PATH, Access, Paths, callers_home, is_direct
+from juneau.run.sandbox import environment, home
+from juneau.run.sandbox.paths import SYSTEM, SYSTEM_PATH, Access, Paths, callers_home, is_direct
 
 _KERNEL: Final = (Path("/proc"), Path("/sys"), Path("/dev"))
 _TEMPORARY: Final = (Path("/tmp"), Path("/var/tmp"), Path("/dev/shm"))

@@ -13,8 +13,8 @@ from juneau.linux import mounts, namespaces
 from juneau.linux.capabilities import missing_privilege
 from juneau.linux.user import User
 from juneau.run import RunError
-from juneau.run.confinement import Confinement
-from juneau.run.paths import links_in
+from juneau.run.sandbox.confinement import Confinement
+from juneau.run.sandbox.paths import links_in
 
 
 def can_make_namespaces() -> bool:

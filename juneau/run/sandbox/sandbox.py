@@ -29,12 +29,13 @@ from typing import Any, Final, NoReturn
 
 from juneau.linux import seccomp
 from juneau.linux.libc import pidfd_open, pidfd_send_signal
-from juneau.run import RunError, advice, privileges, veth
-from juneau.run.channel import in_memory, pair, receive, send
-from juneau.run.command import CANNOT_RUN, Command, join
-from juneau.run.confinement import Confinement, input_path
+from juneau.run import RunError, advice
 from juneau.run.git.check import GitCheck
-from juneau.run.terminal import open_slave
+from juneau.run.sandbox import privileges, veth
+from juneau.run.sandbox.channel import in_memory, pair, receive, send
+from juneau.run.sandbox.command import CANNOT_RUN, Command, join
+from juneau.run.sandbox.confinement import Confinement, input_path
+from juneau.run.sandbox.terminal import open_slave
 
 _NS_GET_USERNS: Final = 0xB701
 _TIOCSPTLCK: Final = 0x4004_5431

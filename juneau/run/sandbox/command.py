@@ -13,9 +13,9 @@ from typing import Final, NoReturn
 
 from juneau.linux import capabilities, mounts
 from juneau.linux.libc import checked, libc
-from juneau.run import etc_files
-from juneau.run.confinement import Confinement
 from juneau.run.git.settings import CallersSettings
+from juneau.run.sandbox import etc_files
+from juneau.run.sandbox.confinement import Confinement
 
 CANNOT_RUN: Final = 126
 NOT_FOUND: Final = 127

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from juneau.run.terminal import Terminal, device_of
+from juneau.run.sandbox.terminal import Terminal, device_of
 
 _OF_SHELLS: Final = range(3, 10)
 """The descriptor numbers 3 to 9, which a shell's redirections use. If the caller has one open that the

@@ -22,7 +22,7 @@ from typing import Final
 
 from juneau.linux.user import User
 from juneau.run import NAMESERVER
-from juneau.run.paths import Paths, read_regular
+from juneau.run.sandbox.paths import Paths, read_regular
 
 _RESOLV_CONF: Final = f"nameserver {NAMESERVER}\n"
 _SSH: Final = Path("/etc/ssh")

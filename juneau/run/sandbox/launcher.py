@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from juneau.run import RunError, say
-from juneau.run.channel import in_memory, pair, receive, send
-from juneau.run.command import Command
-from juneau.run.confinement import Confinement
 from juneau.run.git.check import Report
-from juneau.run.sandbox import Sandbox
+from juneau.run.sandbox.channel import in_memory, pair, receive, send
+from juneau.run.sandbox.command import Command
+from juneau.run.sandbox.confinement import Confinement
+from juneau.run.sandbox.sandbox import Sandbox
 
 _MOST_LINES: Final = 30
 

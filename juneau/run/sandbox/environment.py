@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from juneau.run.paths import Paths, callers_home, links_in, read_regular
+from juneau.run.sandbox.paths import Paths, callers_home, links_in, read_regular
 
 _TERMINAL: Final = (
     *("TERM", "TERM_PROGRAM", "TERM_PROGRAM_VERSION", "VTE_VERSION", "COLUMNS", "LINES"),

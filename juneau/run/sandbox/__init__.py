@@ -1,0 +1,1 @@
+"""The command's side: what it sees and may change, its processes, and its terminal."""
