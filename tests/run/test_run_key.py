@@ -405,7 +405,8 @@ def test_the_user_learns_if_the_command_has_found_the_key(user, machine, cwd):
 def test_a_key_in_the_settings_of_git_stops_the_run(user, cwd, setting):
     (cwd / ".git").mkdir()
     (cwd / ".git/config").write_text(setting)
-    error = "error: the command could read the key of GH_TOKEN in .git/config (remove the secret from .git/config)\n"
+    problem = "the command could read the key of GH_TOKEN in .git/config"
+    error = f"error: {problem} (remove the secret from .git/config)\n"
     assert user.run("--key=GH_TOKEN@github.com", "true").stderr == error
 
 
