@@ -396,6 +396,9 @@ def test_redis_py_passes_with_all_faults(cache, redis_port, examples):
             try:
                 assert await self.client.set(key, key) is True
                 assert await self.client.get(key) == key.encode()
+            except redis.ResponseError as error:
+                if "the proxy cannot log in" not in str(error) or not self.excuse_error_answer():
+                    raise
             except (redis.ConnectionError, redis.TimeoutError) as error:
                 if not self.excuse_failure(error):
                     raise
