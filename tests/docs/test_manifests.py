@@ -55,14 +55,15 @@ def objects_of(text):
 
 
 def tenants_for(items):
-    """Yield a Vpc, a Subnet and a Namespace for each name of a Vpc or a namespace that the objects use."""
-    names = {item["metadata"].get("namespace") for item in items}
-    names |= {item.get("spec", {}).get("vpc") for item in items}
+    """Yield a Vpc and a Subnet for each Vpc or namespace that the objects use, and those namespaces."""
+    namespaces = {item["metadata"].get("namespace") for item in items}
+    names = namespaces | {item.get("spec", {}).get("vpc") for item in items}
     for number, name in enumerate(sorted(names - {None, "default"})):
         provider = {"provider": {"natSourceSubnet": name}}
         yield ours("Vpc", name, service=provider, endpointPool={"cidrs": [f"10.91.{number}.0/28"]})
         yield ours("Subnet", name, vpc=name, cidr=f"10.90.{number}.0/24")
-        yield core("Namespace", name, labels={"juneau.loutres.me/subnet": name})
+        if name in namespaces:
+            yield core("Namespace", name, labels={"juneau.loutres.me/subnet": name})
     yield ours("Vpc", "default", endpointPool={"cidrs": ["10.79.0.0/24"]})
 
 
