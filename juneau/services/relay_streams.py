@@ -17,7 +17,6 @@ from juneau.base.splice import Side, Splice, acknowledged_bytes, reset_on_close
 from juneau.netstack.aio.asyncio_internals import (
     are_of_different_connections,
     is_tls_blocked,
-    is_tls_transport,
     is_writing_paused,
     plain_transport,
     take_unread,
@@ -72,7 +71,7 @@ async def relay(client: Streams, upstream: Streams) -> Relayed:
 
     If a peer closes its sending side, the other peer gets EOF and can still answer. Many TLS servers stop
     answering at an EOF, so they get the EOF of a client without TLS only after 1 s without data. If an answer
-    cannot be delivered, as when a TLS server has closed before this call, its sender gets a reset.
+    cannot be delivered, as when a TLS peer has closed before this call, its sender gets a reset.
 
     If one connection breaks, the other is reset, so that its peer does not take a part of the data for the
     whole. The result then has the error, which is not raised. If the call is cancelled, both are reset. If
@@ -141,7 +140,7 @@ class _StreamSide(Side):
         self.transport: Any = writer.transport
         super().__init__(splice, _kernel_socket(self.transport))
         self._reader = reader
-        self.has_tls = is_tls_transport(self.transport) or not self.transport.can_write_eof()
+        self.has_tls = not self.transport.can_write_eof()
         self.delays_eof = False
         self._quiet_timer: asyncio.TimerHandle | None = None
         self._bytes_before_end: int | None = None

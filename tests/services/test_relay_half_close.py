@@ -6,8 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from juneau.netstack.aio.tls_protocol import allow_half_close
-from juneau.services import Listener, Protocol, VpcService, relay
+from juneau.services import VpcService, relay
 from juneau.testing.services import ServiceNetwork
 from tests.stand_ins.self_signed import certificate
 
@@ -118,44 +117,3 @@ def test_a_client_gets_a_reset_if_a_tls_server_neither_answers_nor_closes(contex
 
     run(handle_tcp, answer, ask, contexts[0])
     assert [type(each.error) for each in results] == [TimeoutError]
-
-
-@pytest.mark.parametrize("starts_tls_later", [False, True])
-def test_a_tls_client_that_half_closes_before_the_call_gets_its_answer(contexts, starts_tls_later):
-    """socat does so. Its close_notify arrives while the handler still connects to the upstream server."""
-    results = []
-
-    class Proxy(VpcService):
-        def listeners(self):
-            context = None if starts_tls_later else contexts[0]
-            return (Listener(Protocol.TCP, 7000, self.handle, ssl=context),)
-
-        async def handle(self, reader, writer):
-            if starts_tls_later:
-                await writer.start_tls(contexts[0])
-            await asyncio.sleep(1)
-            results.append(await relay((reader, writer), await asyncio.open_connection("db", 80)))
-
-    async def answer(reader, writer):
-        writer.write((await reader.read()).upper())
-        writer.close()
-
-    async def upstream():
-        await (await asyncio.start_server(answer, port=80)).serve_forever()
-
-    async def ask():
-        reader, writer = await asyncio.open_connection(
-            "proxy.juneau", 7000, ssl=contexts[1], server_hostname="db"
-        )
-        allow_half_close(writer.transport)
-        writer.write(b"ping")
-        writer.write_eof()
-        data = await reader.read()
-        writer.close()
-        await asyncio.sleep(10)
-        return data
-
-    with ServiceNetwork(Proxy, date=datetime.now(UTC)) as net:
-        net.host("db", boot=upstream)
-        assert net.run(ask(), on=net.pod("blue"), timeout=600) == b"PING"
-    assert [(each.to_upstream, each.to_client, each.error) for each in results] == [(4, 4, None)]

@@ -167,8 +167,6 @@ class TlsProtocol(TlsInternals):
         self.max_size = PIECE  # and later decrypts this much at once
         self._set_read_buffer_limits(PIECE)
         tls_transport_of(self).__class__ = _SSLProtocolTransport
-        if getattr(self._app_protocol, "half_closes_tls", False):
-            self._half_closes = True
         if options.get("ssl_shutdown_timeout") is not None:
             self._has_own_shutdown_timeout = True
         self._decrypts_at_once = False

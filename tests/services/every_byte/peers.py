@@ -289,10 +289,8 @@ class Run:
         await connection.send(self._message(head))
         if transfer.is_abandoned or not transfer.is_complete:  # or the service might never connect
             await self._until(lambda: self._is_connected)
-        receiver_has_tls = transfer.server_tls if transfer.is_upload else transfer.client_tls
-        if transfer.has_answer and not transfer.framing and (transfer.server_tls or receiver_has_tls):
-            # Until `relay` is called, an upstream server's close_notify closes both directions. And after the
-            # EOF, a receiver with TLS may be quiet for only 20 s.
+        if transfer.has_answer and not transfer.framing and (transfer.client_tls or transfer.server_tls):
+            # Until `relay` is called, close_notify closes both directions.
             await self._until(lambda: self._has_first_byte)
         await connection.end(transfer.ending)
         if transfer.ending == "drain ends":
