@@ -191,9 +191,13 @@ def test_stalled_connections_of_many_vpcs_leave_memory_for_another(tmp_path, kin
         assert tenants.download("quiet", 20) == outcome(earlier) == "complete"
 
         # A reset ends a download. But the handler of an upload goes on waiting, and keeps its own memory.
-        keeps_handlers = kind == "uploads" and start_all is not start_one_by_one
-        figure = "stalled_uploads.admitted" if keeps_handlers else f"stalled_{kind}.memory"
-        measure(figure, 100 * tenants.peak_mib() / MEMORY_MIB)
+        percent = 100 * tenants.peak_mib() / MEMORY_MIB
+        if kind == "downloads":
+            measure("stalled_downloads.memory", percent)
+        elif start_all is start_one_by_one:
+            measure("stalled_uploads.memory", percent)
+        else:
+            measure("stalled_uploads.admitted", percent)
 
         # Only connections that were open before their VPC's share was full can use up the whole budget.
         metrics = scrape(tenants.lab)

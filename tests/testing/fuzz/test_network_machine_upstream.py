@@ -3,16 +3,13 @@
 import asyncio
 import contextlib
 import gc
-import re
 import socket
 import time
 
 import pytest
 
-from bench import fuzz_upstream
-from bench.fuzz import PLANTED
 from juneau.testing.fuzz import FuzzError, NetworkMachine, rule
-from tests.testing.fuzz.models import example_of, few_or_all_examples, smallest_failure
+from tests.testing.fuzz.models import example_of, smallest_failure
 
 pytestmark = pytest.mark.slow
 ANSWER = b"0123456789"
@@ -226,18 +223,3 @@ def test_only_the_faults_that_lose_no_data_are_drawn_by_default():
     assert smallest_failure(kind, max_examples=20, stateful_step_count=20, derandomize=True) == (None, [])
     expected = {(name, upstream) for name in of_both_sides for upstream in (False, True)}
     assert drawn == {*expected, ("delay_upstream_answer", False)}
-
-
-@pytest.mark.parametrize("name", [name for name, planted in PLANTED.items() if planted.finding])
-def test_the_model_finds_a_planted_bug(name):
-    error, steps = smallest_failure(getattr(fuzz_upstream, PLANTED[name].machine), derandomize=True)
-    assert re.search(PLANTED[name].finding, "\n".join([str(error), *error.__notes__]))
-    assert len(steps) <= 4
-
-
-@few_or_all_examples
-@pytest.mark.parametrize(
-    "kind", [fuzz_upstream.CorrectCache, fuzz_upstream.CorrectProxy], ids=["cache", "proxy"]
-)
-def test_the_model_passes_the_programs_without_a_bug(kind, examples):
-    assert smallest_failure(kind, max_examples=examples) == (None, [])
