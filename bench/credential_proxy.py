@@ -36,7 +36,7 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import find_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 
 MITMPROXY: Final = "mitmproxy 12.3.2"
 HOST: Final = "api.example.com"

@@ -33,8 +33,8 @@ from bench.report import markdown, number
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
-from juneau.node.linux import exec_in_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import exec_in_pod
+from juneau.node.networking.netns import run_inside
 
 NAMES: Final = 1000
 _TURN: Final = 20

@@ -25,7 +25,7 @@ from bench.model import ROOT, BenchError, run
 from bench.report import markdown
 from bench.rig import runs, web, workloads
 from bench.rig.rig import LOOPS, CountingWorkerLoop, Rig, WorkerLoop
-from juneau.node.base import python_gc_tuning
+from juneau.base import python_gc_tuning
 from juneau.services.hosting import process
 
 WORKLOADS: Final[dict[str, Callable[[], workloads.Workload]]] = {

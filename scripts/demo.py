@@ -9,10 +9,10 @@ from http.client import HTTPConnection
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from juneau.local.node import LocalNode, Loop
-from juneau.local.relay import Relay, listen
 from juneau.model.cluster import Service
 from juneau.node.process.doctor import missing_for_labs
+from juneau.serve_local.node import LocalNode, Loop
+from juneau.serve_local.relay import Relay, listen
 from juneau.services import load_service
 from juneau.services.dns import names
 from juneau.services.dns.message import Type, build_query

@@ -25,7 +25,7 @@ from bench.peers.juneau import VIP, lab, node_pids
 from bench.peers.process import installed, listens, serving
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.services.ntp import service as ntp_service
 
 _PINNED: Final = Settings(busy_poll=False)

@@ -19,7 +19,7 @@ from typing import Final
 from bench.model import ROOT, BenchError, run
 from bench.netns import within
 from bench.peers.nodes import Nodes
-from juneau.node.linux import wireguard
+from juneau.node.networking import wireguard
 from juneau.packetplane import PlaneError
 
 TUNNEL_MTU: Final = 1500 - wireguard.HEADER_BYTES

@@ -18,7 +18,7 @@ from bench.peers.dns import NEW_DOMAIN, NEW_NAMES
 from bench.peers.juneau import lab, pod
 from bench.peers.nameserver import node_nameserver
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 
 
 def manifests() -> str:

@@ -27,7 +27,7 @@ from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, Vpc
 from juneau.model.ids import TenantId
 from juneau.node.features.bpf_map_writer import MapWriter
-from juneau.node.linux import underlay_firewall
+from juneau.node.networking import underlay_firewall
 from juneau.packetplane import Nic, PlaneError, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
 from juneau.services.runtime.registry import Registry

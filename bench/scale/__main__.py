@@ -19,7 +19,7 @@ import uvloop
 from bench import machine
 from bench.model import BenchError
 from bench.scale import burst, burst_report, cluster_objects, load, report
-from juneau.node.base.python_gc_tuning import rare_collections
+from juneau.base.python_gc_tuning import rare_collections
 
 _CLUSTERS: Final = "clusters"
 

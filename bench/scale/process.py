@@ -25,6 +25,7 @@ from aiohttp import ClientResponse, StreamReader
 from bench.model import ROOT, BenchError
 from bench.scale import cluster_objects
 from bench.scale.fake_kernel import fake_kernel, new_plane
+from juneau.base import python_gc_tuning
 from juneau.base.asyncio_helpers import until
 from juneau.control.controllers.bootstrap import CONTROLLERS
 from juneau.control.controllers.manager import Manager
@@ -32,7 +33,6 @@ from juneau.control.controllers.readiness_events import ConditionEventRecorder
 from juneau.control.store import cached_objects
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
-from juneau.node.base import python_gc_tuning
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.packetplane.bpf import abi

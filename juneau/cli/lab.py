@@ -284,7 +284,7 @@ def exec_(
     need_root("lab exec")
     argv = _after_dashes(command)
     from juneau.lab.state import find, find_pod
-    from juneau.node.linux import exec_in_pod
+    from juneau.node.networking import exec_in_pod
 
     settings = named(name)
     find(settings)
@@ -444,7 +444,7 @@ class _PipeProgress(Progress):
     """
 
     def __init__(self, fd: int, terminal: logging.Handler) -> None:
-        from juneau.node.base.parent_death import signal_at_end
+        from juneau.linux.parent_death import signal_at_end
 
         super().__init__()
         self._pipe = os.fdopen(fd, "w")
@@ -459,7 +459,7 @@ class _PipeProgress(Progress):
         """Tell the waiting `juneau lab up` command that the lab is up: send it the lab's `status`, and close
         the pipe. From now on, stdout and stderr go to the log at `path`, and the lab outlives that command.
         """
-        from juneau.node.base.parent_death import signal_at_end
+        from juneau.linux.parent_death import signal_at_end
 
         signal_at_end(0)  # first, because the reader exits as soon as it has the status
         self._send({"ready": status})

@@ -138,7 +138,7 @@ def serve(
         if add_host:
             fail("serve: --add-host needs --local (in a lab, give `juneau lab up` a Service)", USAGE)
         need_root("serve", _USE_LOCAL)
-    from juneau.local import CIDR, POD_ADDRESS
+    from juneau.serve_local import CIDR, POD_ADDRESS
     from juneau.services.load import ServiceReference
 
     vip = CIDR.network_address + (vip_offset or 0)
@@ -148,7 +148,7 @@ def serve(
         handler = f"{handler}[{interface}]"
     reference = ServiceReference(handler, tuple(tcp or ()), tuple(udp or ()), vip_offset)
     if local:
-        from juneau.local import command, worker
+        from juneau.serve_local import command, worker
 
         if name != "serve":
             warn("--name has no effect with --local, which has no lab")
@@ -219,7 +219,7 @@ def _local_ports(texts: list[str]) -> dict[int, int]:
     the port at 127.0.0.1. A value without PORT must be the only value, and gets the key 0 (`ONLY_PORT`),
     which stands for the service's only port. Exit if a value is invalid.
     """
-    from juneau.local.command import ONLY_PORT
+    from juneau.serve_local.command import ONLY_PORT
 
     ports: dict[int, int] = {}
     for text in texts:
@@ -269,9 +269,9 @@ def _in_lab(
     from juneau.lab import run_in_process
     from juneau.lab.lab import Lab
     from juneau.lab.serve_command_manifests import manifests
-    from juneau.local import POD
     from juneau.model import addressing
     from juneau.node.workers.settings import ServiceOptions, normalized
+    from juneau.serve_local import POD
     from juneau.services.load import built_in, load_package, own_services, packages
     from juneau.services.runtime.service_checks import check
     from juneau.services.setting_flags import vpc_settings

@@ -110,8 +110,8 @@ def _status(error: Exception) -> int:
     from juneau.control.api.manifest.manifest_errors import ManifestError
     from juneau.control.store.interface import StoreError
     from juneau.lab.state import LabError
-    from juneau.local import LocalError
     from juneau.node.observe.client import NodeError
+    from juneau.serve_local import LocalError
 
     if isinstance(error, ManifestError | UnknownKind):
         return USAGE

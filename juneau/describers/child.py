@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import juneau
 from juneau.base import package_env
 from juneau.linux import capabilities, landlock, seccomp
-from juneau.node.base.parent_death import signal_at_end
+from juneau.linux.parent_death import signal_at_end
 from juneau.node.workers.memory_limit import MemoryLimit
 from juneau.node.workers.sandboxed.sandbox import PROCESSES
 from juneau.node.workers.visible_files import ETC, WRITABLE, shown

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from juneau.base.foreground import run, run_with
 from juneau.lab.state import PodRecord
-from juneau.node.linux import exec_in_pod
+from juneau.node.networking import exec_in_pod
 
 if TYPE_CHECKING:
     from juneau.lab.lab import Lab

@@ -13,13 +13,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from juneau.base import log_levels
+from juneau.base import log_levels, python_gc_tuning
 from juneau.lab.lab import Lab
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
 from juneau.linux.capabilities import missing_privilege
-from juneau.node.base import python_gc_tuning
 from juneau.services.hosting.task_exits import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

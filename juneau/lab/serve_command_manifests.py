@@ -17,7 +17,7 @@ from juneau.control.api.resources import (
     Vpc,
     VpcSpec,
 )
-from juneau.local import CIDR, POD, POD_ADDRESS
+from juneau.serve_local import CIDR, POD, POD_ADDRESS
 
 
 def manifests(settings: dict[str, dict[str, Any]] | None = None) -> list[Manifest]:

@@ -12,7 +12,7 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir
-from juneau.node.linux import host_link, veth
+from juneau.node.networking import host_link, veth
 from juneau.node.workers.daemon import kernel_leftover_cleanup as workers
 
 log = logging.getLogger(__name__)

@@ -20,6 +20,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from juneau.base import python_gc_tuning
 from juneau.base.asyncio_helpers import HandoverLock, attempt, postponed, uninterrupted
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.resources import Key
@@ -27,14 +28,13 @@ from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named, name_of
 from juneau.model.tenant_trust import Tenancy
 from juneau.node import change_impact
-from juneau.node.base import python_gc_tuning
 from juneau.node.features.base import Feature
 from juneau.node.features.bpf_map_writer import MapWriter
-from juneau.node.linux.host_link import HostLink
-from juneau.node.linux.host_network import HostNetwork
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.probe_routes import Target
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking.host_link import HostLink
+from juneau.node.networking.host_network import HostNetwork
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.probe_routes import Target
+from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.stacks import Stacks
 from juneau.node.workers.daemon.workers import Workers
 from juneau.node.workers.pod_identities import PodIdentities

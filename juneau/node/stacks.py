@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from juneau.base import forced_collections
+from juneau.base.python_gc_tuning import ClosedConnections
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.aio.io_scheduler import Contention
 from juneau.netstack.aio.shared_loop import SharedLoop
@@ -19,7 +20,6 @@ from juneau.netstack.limits import MIB, Limits
 from juneau.netstack.stack import Stack
 from juneau.netstack.tcp.memory_budget import MemoryBudget
 from juneau.netstack.types import Link, Path, TxPacket
-from juneau.node.base.python_gc_tuning import ClosedConnections
 from juneau.packetplane import ReturnPath
 
 _SECRET_BYTES: Final = 32

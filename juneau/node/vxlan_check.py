@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Final
 
 from juneau.node import CONTROL, VXLAN_INTERFACE
-from juneau.node.linux import wireguard
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import wireguard
+from juneau.node.networking.netns import run_inside
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.maps import encrypted_peers
 from juneau.packetplane.vxlan import port_and_mtu

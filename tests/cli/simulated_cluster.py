@@ -32,7 +32,7 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.lab.kube.pod_service_emulation import EndpointSliceController
 from juneau.model.addressing import InstalledService
 from juneau.model.ids import Mac
-from juneau.node.linux.host_network import HOST_LINK_ADDRESS, HostNetwork
+from juneau.node.networking.host_network import HOST_LINK_ADDRESS, HostNetwork
 from juneau.node.node import Node
 from juneau.node.observe.packet_prediction import Untraceable, trace
 from juneau.node.sync import view_builder

@@ -8,8 +8,8 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from juneau.base.python_gc_tuning import no_collections
 from juneau.cli.main import app, only
-from juneau.node.base.python_gc_tuning import no_collections
 
 
 def test_only_the_parser_of_the_sub_command_is_built():

@@ -21,8 +21,8 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.node.cni.cni_spec_messages import Request
 from juneau.node.cni.container_records import Records
 from juneau.node.cni.pod_setup import Attachments
-from juneau.node.linux import veth
-from juneau.node.linux.veth import PodLink
+from juneau.node.networking import veth
+from juneau.node.networking.veth import PodLink
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
 from tests.manifests.manifest_text import pod, subnet, vpc

@@ -12,7 +12,7 @@ import pytest
 from juneau.base.asyncio_helpers import in_thread
 from juneau.control.api import resources as res
 from juneau.control.store.interface import Unavailable
-from juneau.node.base.unix_sockets import readable
+from juneau.linux.unix_sockets import readable
 from juneau.node.cni import pod_setup
 from juneau.node.cni.container_records import IFNAME_PREFIX, host_ifname
 from juneau.node.daemon import Daemon

@@ -15,9 +15,9 @@ from resource import RUSAGE_SELF, getrusage
 
 import pytest
 
+from juneau.base.python_gc_tuning import rare_collections
 from juneau.control import manifest_reader
 from juneau.control.api.resources import Resource, VpcEndpoint
-from juneau.node.base.python_gc_tuning import rare_collections
 from tests.control.cluster import Cluster, CountingStore
 from tests.control.controller_manifests import POOL
 from tests.manifests.manifest_text import backends, endpoint, subnet, vpc, with_ip

@@ -6,7 +6,7 @@ import pytest
 
 from bench.peers.encrypted_nodes import kernel_has_wireguard, wireguard_go
 from juneau.node import CONTROL
-from juneau.node.linux.wireguard import Tunnel
+from juneau.node.networking.wireguard import Tunnel
 from juneau.packetplane import PlaneSettings
 
 TUNNEL = Tunnel(PlaneSettings(), CONTROL)

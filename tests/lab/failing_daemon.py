@@ -14,8 +14,8 @@ from pathlib import Path
 from juneau.cli.main import main
 from juneau.control.store.client import ApiStore
 from juneau.node.daemon import Daemon
-from juneau.node.linux import host_link, wireguard
-from juneau.node.linux.wireguard import Tunnel
+from juneau.node.networking import host_link, wireguard
+from juneau.node.networking.wireguard import Tunnel
 from juneau.node.node import Node
 from juneau.node.process import start
 from juneau.node.process.node_lock import NodeLock

@@ -26,7 +26,7 @@ from threading import Lock, active_count
 from typing import Final
 
 from juneau.linux import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 
 EXTRA_FD: Final = 3
 """The fd number of `extra` in the command."""

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.observe.client import get
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod

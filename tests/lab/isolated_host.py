@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.sync import ingress_guard
 from tests.lab.labcli import LabCli
 

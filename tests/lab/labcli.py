@@ -16,8 +16,8 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import StateDir, find, find_pod
-from juneau.node.linux import exec_in_pod, host_link
-from juneau.node.linux.netns import in_new_thread
+from juneau.node.networking import exec_in_pod, host_link
+from juneau.node.networking.netns import in_new_thread
 from tests.lab import fork_server
 from tests.timing.waiting import wait_until
 

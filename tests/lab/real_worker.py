@@ -18,7 +18,7 @@ from juneau.control.api.resources import ObjectMeta, Vpc
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.state import find_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.lab.isolated_host import isolated_host
 from tests.manifests.manifest_text import namespace, subnet, vpc
 from tests.programs import credential_proxy_package

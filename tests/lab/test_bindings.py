@@ -16,7 +16,7 @@ from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import find_pod
 from juneau.netstack.aio import AsyncStack
-from juneau.node.linux import exec_in_pod
+from juneau.node.networking import exec_in_pod
 from juneau.services.framework import VirtualService
 from juneau.services.load import load_services
 from tests.lab.labcli import TWO_VPCS, pod

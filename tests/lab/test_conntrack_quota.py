@@ -18,8 +18,8 @@ import pytest
 from juneau.control.api.resources import NetworkPolicy, Pod
 from juneau.lab.network import namespaces
 from juneau.lab.settings import NODE_ADDRESS
-from juneau.node.linux import conntrack, conntrack_quota
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import conntrack, conntrack_quota
+from juneau.node.networking.netns import run_inside
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import _MAP_UPDATE_ELEM

@@ -648,7 +648,7 @@ def test_the_address_leads_into_no_subnet(nodes):
 def test_the_earlier_release_can_rewrite_the_table(nodes, tmp_path):
     check_out(tmp_path / "earlier")
     write = (
-        "from juneau.node.linux import egress_address_rules as rules;"
+        "from juneau.node.networking import egress_address_rules as rules;"
         f"rules.write({{'{BLUE}': '169.254.77.200'}})"
     )
     nodes.add_namespace("rollback")

@@ -16,8 +16,8 @@ from juneau.control.api import resources as res
 from juneau.control.api.resources.core import NODE_KEY, NODE_READY
 from juneau.linux import mounts
 from juneau.node import vxlan_check
-from juneau.node.linux import wireguard
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import wireguard
+from juneau.node.networking.netns import run_inside
 from juneau.node.observe import client
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.pinned_map_readers import counters_of, open_map

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.linux.host_link import GATEWAY_SOURCE
+from juneau.node.networking.host_link import GATEWAY_SOURCE
 from juneau.node.observe import client
 from tests.harness.measurements import measure_seconds
 from tests.lab.gateway_lab import (

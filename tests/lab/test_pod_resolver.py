@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from juneau.linux import mounts, namespaces
-from juneau.node.linux.netns import in_new_thread
+from juneau.node.networking.netns import in_new_thread
 from tests.lab.labcli import TWO_VPCS, LabCli
 from tests.timing.waiting import wait_until
 

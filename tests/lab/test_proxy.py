@@ -21,7 +21,7 @@ import pytest
 import yaml
 
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.docs.doc_blocks import block
 from tests.harness.measurements import effort, measure
 from tests.lab import proxy_peers

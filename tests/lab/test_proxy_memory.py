@@ -20,7 +20,7 @@ import pytest
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.netstack.limits import MIB, Limits
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.observe.client import get
 from tests.lab.isolated_host import IsolatedHost, isolated_host
 from tests.lab.labcli import pod

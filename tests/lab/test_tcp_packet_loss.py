@@ -16,7 +16,7 @@ from pyroute2 import IPRoute
 
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.packetplane.bpf import kernel_headers
 from tests.harness.measurements import measure
 from tests.lab.labcli import TWO_VPCS, LabCli, pod, resident

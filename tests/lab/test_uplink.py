@@ -14,7 +14,7 @@ from juneau.lab.lab import Lab
 from juneau.lab.network import namespaces, slirp_egress
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, find_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.lab.gateway_lab import MANIFESTS, PUBLIC, WAIT_TIMEOUT_S
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod, read_if_there

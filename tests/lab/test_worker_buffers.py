@@ -12,7 +12,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.harness.measurements import effort, measure
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import pod

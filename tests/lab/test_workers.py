@@ -20,7 +20,7 @@ from typing import Any, Final
 import pytest
 
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.workers.sandboxed import forks
 from tests.harness.measurements import effort, measure
 from tests.lab import labcli

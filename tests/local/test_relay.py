@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from juneau.local import relay
-from juneau.local.node import LocalNode
+from juneau.serve_local import relay
+from juneau.serve_local.node import LocalNode
 from juneau.services import TcpLimits
 from juneau.services.framework import FunctionService
 from tests.timing.waiting import until

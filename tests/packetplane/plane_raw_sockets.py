@@ -12,7 +12,7 @@ from struct import pack, unpack_from
 from typing import NamedTuple
 
 from juneau.netstack.wire.checksum import checksum
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.packetplane.frames import ethernet, ipv4
 from tests.packetplane.plane_harness import GATEWAY_MAC, Pod
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 from juneau.linux.namespaces import set_netns
 from juneau.model import cluster as model
 from juneau.model.ids import TenantId
-from juneau.node.linux import underlay_firewall
+from juneau.node.networking import underlay_firewall
 from juneau.packetplane import PlaneSettings
 from tests.packetplane.plane_harness import PlaneHarness, Pod, run, within, world
 from tests.stand_ins import plane_objects as objects

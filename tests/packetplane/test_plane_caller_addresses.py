@@ -11,7 +11,7 @@ from juneau.model import cluster as model
 from juneau.model.caller_addresses import NODES, RECENT_S, REUSE_DELAY_S
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
-from juneau.node.linux import node_port_rules
+from juneau.node.networking import node_port_rules
 from juneau.packetplane.bpf import abi, abi_callers
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps.callers import CallerMap

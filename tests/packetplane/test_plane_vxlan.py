@@ -13,7 +13,7 @@ from juneau.model import cluster as model
 from juneau.model.addressing import pod_mac
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol, TenantId
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
-from juneau.node.linux import node_port_rules
+from juneau.node.networking import node_port_rules
 from tests.packetplane.plane_endpoints import PORT, TARGET, ask, echo, hello
 from tests.packetplane.plane_two_nodes import (
     NAT_SOURCES,

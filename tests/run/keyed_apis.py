@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import NamedTuple
 
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.run.run_machine import TIMEOUT_S, Caller, new_machine
 from tests.stand_ins.registries import npm_tarball
 from tests.stand_ins.self_signed import certificate

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.stand_ins.stand_in_internet import stand_ins
 
 PAGE, UID, TIMEOUT_S = "docs/tools/run.md", 54_321, 200

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.run.gateway import authorities, trust
 from tests.run.run_machine import PYTHON, TIMEOUT_S, WITH_PYTHON
 from tests.stand_ins.stand_in_internet import HOSTS

@@ -20,7 +20,7 @@ from juneau.control.store.api_requests import SocketConnection
 from juneau.control.store.client import ApiStore
 from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import _netns_name
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.observe.client import get
 from juneau.services.metrics import Histogram
 from tests.harness.measurements import measure

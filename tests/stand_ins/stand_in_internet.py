@@ -13,7 +13,7 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer, UDPServer
 
 from bench.peers.nameserver import node_nameserver
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.stand_ins.self_signed import certificate
 
 BARE = "198.51.100.9"

@@ -24,7 +24,7 @@ from juneau.lab.network import namespaces
 from juneau.lab.pods.launch_plan import ContainerPlan, PodPlan
 from juneau.lab.pods.supported_pod_fields import Probe
 from juneau.lab.state import POD_VARIABLE, pod_mark
-from juneau.node.linux import exec_in_pod
+from juneau.node.networking import exec_in_pod
 
 log = logging.getLogger(__name__)
 

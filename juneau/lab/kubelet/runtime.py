@@ -40,8 +40,8 @@ from juneau.lab.state import PodRecord, StateDir
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC
 from juneau.model.ids import Mac
-from juneau.node.linux import exec_in_pod, veth
-from juneau.node.linux.veth import PodLink
+from juneau.node.networking import exec_in_pod, veth
+from juneau.node.networking.veth import PodLink
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from typing import Final
 from juneau.lab.state import NETNS_FOLDER, POD_VARIABLE
 from juneau.linux import mounts
 from juneau.linux.namespaces import CLONE_NEWNET, unshare
-from juneau.node.linux.netns import in_new_thread
+from juneau.node.networking.netns import in_new_thread
 
 FOLDER: Final = NETNS_FOLDER
 _MS_SHARED: Final = 1 << 20

@@ -2,7 +2,7 @@
 
 It is a network namespace of its own, so that the routes, settings and rules of this machine stay as they are.
 Pods of Subnet `default` are behind its bridge, as with an ordinary CNI plugin. Pods with `hostNetwork` run
-inside. The node daemon connects it to the packet plane (`juneau.node.linux.host_link`).
+inside. The node daemon connects it to the packet plane (`juneau.node.networking.host_link`).
 
 Everything here blocks: call it in a thread, never on the event loop.
 """
@@ -20,8 +20,8 @@ from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.model import addressing
 from juneau.model.cluster import DEFAULT_SUBNET
-from juneau.node.linux import veth
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import veth
+from juneau.node.networking.netns import run_inside
 
 ADDRESS: Final = NODE_ADDRESS
 BRIDGE: Final = "cni0"

@@ -33,8 +33,8 @@ from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import NATGateway, Resource
 from juneau.lab.kube.pod_service_emulation import LabAdmission
 from juneau.lab.state import LabError
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.nftables import Chain, Rules, Table
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.nftables import Chain, Rules, Table
 from juneau.node.workers.daemon import egress_rules
 
 log = logging.getLogger(__name__)

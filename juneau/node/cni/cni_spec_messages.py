@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final, NamedTuple
 
 from juneau.model import addressing
-from juneau.node.linux.veth import POD_IFNAME
+from juneau.node.networking.veth import POD_IFNAME
 
 INCOMPATIBLE_VERSION: Final = 1
 UNSUPPORTED: Final = 2

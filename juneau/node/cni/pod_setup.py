@@ -32,8 +32,8 @@ from juneau.model.ids import Mac
 from juneau.node.cni import cni_spec_messages
 from juneau.node.cni.cni_spec_messages import CniError, PodName, Request
 from juneau.node.cni.container_records import IFNAME_PREFIX, Record, Records
-from juneau.node.linux import veth
-from juneau.node.linux.veth import POD_IFNAME, PodLink
+from juneau.node.networking import veth
+from juneau.node.networking.veth import POD_IFNAME, PodLink
 from juneau.node.sync.reconciler import NodeReconciler
 
 log = logging.getLogger(__name__)

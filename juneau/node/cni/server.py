@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.node.base import unix_sockets
+from juneau.linux import unix_sockets
 from juneau.node.cni import cni_spec_messages
 from juneau.node.cni.cni_spec_messages import CniError, Request
 from juneau.node.cni.pod_setup import Attachments

@@ -16,15 +16,15 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, Resource
 from juneau.model.cluster import ClusterView, Route, Vpc
 from juneau.model.index import Named
-from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes.traced_packet import Step, TracedPacket
 from juneau.node.features.tracked_lookup import Lookup
+from juneau.node.object_warnings import NodeEvents
 from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
 
 if TYPE_CHECKING:  # commands that only build a view start faster without these imports
-    from juneau.node.linux.rule_keeper import RuleKeeper
+    from juneau.node.networking.rule_keeper import RuleKeeper
     from juneau.packetplane.plane import PacketPlane
     from juneau.services.runtime.registry import Registry
 

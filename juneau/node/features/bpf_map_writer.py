@@ -31,13 +31,13 @@ from juneau.base.asyncio_helpers import postponed
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
 from juneau.node import change_impact
-from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES
 from juneau.node.features.stepwise_entry_updates import EntryOwners, HandOver, LockBudget
 from juneau.node.features.tracked_lookup import dependencies_on, use_of
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking.rule_keeper import RuleKeeper
+from juneau.node.object_warnings import NodeEvents
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.entry_ownership import BATCH, MapFull

@@ -25,8 +25,8 @@ from juneau.node.features.node_port_dnat import Dnat, ServiceName
 from juneau.node.features.routed_subnets import ClusterPorts, is_reachable
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.features.vpc_endpoints import service_behind
-from juneau.node.linux import node_port_rules
-from juneau.node.linux.nft_elements import Element
+from juneau.node.networking import node_port_rules
+from juneau.node.networking.nft_elements import Element
 from juneau.packetplane import Backend
 
 MAX_ROUTED_PORTS: Final = 16

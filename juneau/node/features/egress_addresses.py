@@ -17,9 +17,9 @@ from juneau.model import egress_addresses
 from juneau.model.cluster import ClusterView, Machine, Vpc
 from juneau.node.features.base import Feature, FeatureContext
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.node.linux import egress_address_rules
-from juneau.node.linux.host_link import EGRESS_SOURCES
-from juneau.node.linux.rule_keeper import Check, KeptRules
+from juneau.node.networking import egress_address_rules
+from juneau.node.networking.host_link import EGRESS_SOURCES
+from juneau.node.networking.rule_keeper import Check, KeptRules
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry

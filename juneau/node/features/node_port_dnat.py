@@ -30,11 +30,11 @@ from juneau.base.interruptible_work import batched
 from juneau.base.time_slices import paced
 from juneau.model.ids import Protocol
 from juneau.node.features.base import HostNetnsRunner
-from juneau.node.linux import nft_elements, node_port_rules
-from juneau.node.linux.host_link import failing
-from juneau.node.linux.nft_elements import AT_ONCE, Element
-from juneau.node.linux.nftables import Rules
-from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
+from juneau.node.networking import nft_elements, node_port_rules
+from juneau.node.networking.host_link import failing
+from juneau.node.networking.nft_elements import AT_ONCE, Element
+from juneau.node.networking.nftables import Rules
+from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from juneau.node.features.node_ports import (
 )
 from juneau.node.features.routes import TABLES_BY_VPC
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.node.linux import node_port_rules
+from juneau.node.networking import node_port_rules
 from juneau.packetplane import Nic, RouteType
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import MapEntry

@@ -16,7 +16,7 @@ from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, node_ports_of, served
 from juneau.node.features.services import missing_backend, missing_source
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.node.linux import node_port_rules
+from juneau.node.networking import node_port_rules
 from juneau.packetplane import Backend
 from juneau.packetplane.bpf.abi import PlaneCounter, RouteType
 

@@ -29,8 +29,8 @@ from juneau.node.features.cluster_ips import ClusterIpElements, ClusterIpRequest
 from juneau.node.features.node_port_dnat import NODE, Dnat
 from juneau.node.features.routed_subnets import ClusterPorts
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.node.linux import node_port_rules
-from juneau.node.linux.nft_elements import Element
+from juneau.node.networking import node_port_rules
+from juneau.node.networking.nft_elements import Element
 from juneau.packetplane import EndpointEntry, RouteEntry, RouteType, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps import map_entries

@@ -25,8 +25,8 @@ from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
 from juneau.node.features.nodes_and_neighbours import not_connected
 from juneau.node.features.services import missing_source
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.node.linux import routed_cidr_routes
-from juneau.node.linux.rule_keeper import Check, KeptRules
+from juneau.node.networking import routed_cidr_routes
+from juneau.node.networking.rule_keeper import Check, KeptRules
 from juneau.packetplane import Backend, EndpointEntry, ServiceEntry, ServicePortEntry
 from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.packetplane.maps import map_entries

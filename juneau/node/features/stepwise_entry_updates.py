@@ -13,10 +13,10 @@ from contextlib import asynccontextmanager
 from typing import Any, Final, TypeAlias
 
 from juneau.model.cluster import ClusterView
-from juneau.node.base.object_warnings import NodeEvents
 from juneau.node.features.base import Feature
 from juneau.node.features.object_dependency_index import Dependencies, EntryOwner
 from juneau.node.features.tracked_lookup import Lookup
+from juneau.node.object_warnings import NodeEvents
 from juneau.packetplane.maps.entry_ownership import BATCH, MapFull
 from juneau.packetplane.maps.map_entries import MapEntry
 from juneau.packetplane.plane import PacketPlane

@@ -18,10 +18,10 @@ from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import protocol_name
 from juneau.model.netpol.denial_event_reasons import denial_reason
 from juneau.model.netpol.semantics import Direction
-from juneau.node.base.object_warnings import REPEAT_S
 from juneau.node.features.flow_log_modes import FlowLogModes
 from juneau.node.features.network_policies import Policies
 from juneau.node.node import Node
+from juneau.node.object_warnings import REPEAT_S
 from juneau.packetplane import Nic
 from juneau.packetplane.flows.denials import Denial
 

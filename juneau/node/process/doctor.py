@@ -228,14 +228,14 @@ def _nft() -> Check:
     if os.geteuid() != 0:
         return Check("nftables", False, "not tested", "run as root")
     from juneau.linux import namespaces
-    from juneau.node.linux import (
+    from juneau.node.networking import (
         host_link,
         nat_gateway_rules,
         node_port_rules,
         probe_routes,
         underlay_firewall,
     )
-    from juneau.node.linux.netns import in_new_thread
+    from juneau.node.networking.netns import in_new_thread
     from juneau.node.sync import ingress_guard
     from juneau.node.workers.daemon import egress_rules
     from juneau.packetplane import PlaneError, PlaneSettings
@@ -261,7 +261,7 @@ def _nft() -> Check:
 def _wireguard() -> Check:
     if os.geteuid() != 0:
         return Check("WireGuard", False, "not tested", "run as root", needed=False)
-    from juneau.node.linux import wireguard
+    from juneau.node.networking import wireguard
     from juneau.packetplane import PlaneError
 
     try:

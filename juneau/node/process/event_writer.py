@@ -14,7 +14,7 @@ from juneau.control.api.resources import GROUP, Condition, Key
 from juneau.control.controllers.fair_queue import WorkQueue
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.kubernetes_event_writer import write_event
-from juneau.node.base.object_warnings import REPEAT_S
+from juneau.node.object_warnings import REPEAT_S
 
 _PAUSE_S: Final = 0.2
 """The pause after each Event, in seconds, because all nodes may have the same Events to write."""

@@ -15,7 +15,7 @@ from juneau.control.store.api_requests import Connection, SocketConnection
 from juneau.control.store.interface import StoreError
 from juneau.control.store.kubernetes_event_writer import write_event
 from juneau.node import KERNEL_REJECTED
-from juneau.node.base.object_warnings import REPEAT_S
+from juneau.node.object_warnings import REPEAT_S
 from juneau.packetplane.bpf.errors import KernelRejected
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from juneau.node.base import unix_sockets
+from juneau.linux import unix_sockets
 from juneau.node.process.announcement import Announcement, is_announced
 from juneau.packetplane import PlaneError
 from juneau.packetplane.io import tap

@@ -13,7 +13,7 @@ import signal
 import time
 from typing import Final
 
-from juneau.node.base.parent_death import exit_with
+from juneau.linux.parent_death import exit_with
 
 log = logging.getLogger(__name__)
 

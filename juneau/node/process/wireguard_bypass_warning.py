@@ -11,7 +11,7 @@ from typing import Final
 
 from juneau.control.api.resources import Key
 from juneau.node import VXLAN_NOT_ENCRYPTED
-from juneau.node.base.object_warnings import NodeEvents
+from juneau.node.object_warnings import NodeEvents
 
 _PLUGINS: Final = {"cilium_wg0": "Cilium", "wireguard.cali": "Calico", "flannel-wg": "flannel"}
 """The CNI plugins that can encrypt, by the name of their WireGuard interface."""

@@ -14,9 +14,9 @@ from juneau.base.asyncio_helpers import in_thread
 from juneau.model.egress_addresses import is_supported_interface
 from juneau.node.features.egress_addresses import EgressAddresses
 from juneau.node.features.nat_gateway_allowlists import Gateway
-from juneau.node.linux import local_addresses
-from juneau.node.linux.conntrack_quota import delete_kernel_entries
-from juneau.node.linux.local_addresses import LocalAddress
+from juneau.node.networking import local_addresses
+from juneau.node.networking.conntrack_quota import delete_kernel_entries
+from juneau.node.networking.local_addresses import LocalAddress
 from juneau.node.node import Node
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.flows import relayed_flows

@@ -18,8 +18,8 @@ from typing import Final
 
 from juneau.base.asyncio_helpers import in_thread
 from juneau.control.api.resources import Key
-from juneau.node.linux import host_link, nftables
-from juneau.node.linux.rule_keeper import Check, KeptRules
+from juneau.node.networking import host_link, nftables
+from juneau.node.networking.rule_keeper import Check, KeptRules
 from juneau.node.node import Node
 from juneau.node.workers.daemon import egress_rules
 from juneau.packetplane import PlaneError, PlaneSettings, tc_filters

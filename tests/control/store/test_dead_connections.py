@@ -21,7 +21,7 @@ from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.control.store.informer import Informer
 from juneau.linux import namespaces
-from juneau.node.linux.netns import in_new_thread
+from juneau.node.networking.netns import in_new_thread
 from tests.harness.measurements import effort, measure_seconds
 from tests.timing.steady_loops import SteadyAsyncio
 from tests.timing.waiting import until

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from bench.scale.fake_kernel import new_plane
-from juneau.node.base import python_gc_tuning
-from juneau.node.base.python_gc_tuning import (
+from juneau.base import python_gc_tuning
+from juneau.base.python_gc_tuning import (
     FIRST_CHECK_S,
     LAST_CHECK_S,
     MANY_CLOSED,
@@ -221,7 +221,7 @@ def test_a_large_buffer_is_reused_also_after_the_heap_was_trimmed():
 
 THREADS = """
 import threading
-from juneau.node.base.python_gc_tuning import rare_collections
+from juneau.base.python_gc_tuning import rare_collections
 from juneau.node.workers.memory_limit import MemoryLimit
 def work():
     try:

@@ -4,7 +4,7 @@ from ipaddress import IPv4Address
 
 from juneau.model.cluster import NatSource
 from juneau.model.netpol.semantics import Direction
-from juneau.node.base.object_warnings import REPEAT_S
+from juneau.node.object_warnings import REPEAT_S
 from juneau.node.process.denial_events import (
     NAMESPACE_BURST,
     NAMESPACE_INTERVAL_S,

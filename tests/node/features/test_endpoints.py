@@ -32,8 +32,8 @@ from juneau.model.cluster import (
 from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.node.features.services import service_entry
 from juneau.node.features.tracked_lookup import Lookup
-from juneau.node.linux import host_link, host_network, node_port_rules
-from juneau.node.linux.host_link import HostLink
+from juneau.node.networking import host_link, host_network, node_port_rules
+from juneau.node.networking.host_link import HostLink
 from juneau.node.node import Node
 from juneau.node.observe import vpc_endpoint_traffic
 from juneau.packetplane import Backend, Nic, PlaneError

@@ -12,8 +12,8 @@ from juneau.model.policy import API_SERVER
 from juneau.node import node as node_module
 from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.features.node_ports import NodePortVpc
-from juneau.node.linux import host_link, host_network, node_address_sets
-from juneau.node.linux.nftables import Rules
+from juneau.node.networking import host_link, host_network, node_address_sets
+from juneau.node.networking.nftables import Rules
 from juneau.node.node import Node
 from juneau.packetplane.bpf import abi
 from tests.node.node_fakes import counting, nic, stop_background_jobs, view_of, writes

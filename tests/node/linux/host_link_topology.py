@@ -17,10 +17,10 @@ import pytest
 from juneau.lab.network import namespaces
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
-from juneau.node.linux import host_link
-from juneau.node.linux.host_network import HostNetwork
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking import host_link
+from juneau.node.networking.host_network import HostNetwork
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.packetplane import PlaneSettings
 from tests.timing.waiting import WAIT_TIMEOUT_S
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from juneau.linux import mounts
 from juneau.model.wireguard_claims import Peer
-from juneau.node.linux import wireguard
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import wireguard
+from juneau.node.networking.netns import run_inside
 from juneau.packetplane import PlaneError, PlaneSettings
 from tests.timing.waiting import wait_until
 

@@ -6,8 +6,8 @@ import subprocess
 import pytest
 
 from juneau.lab.network import namespaces
-from juneau.node.linux import host_link
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import host_link
+from juneau.node.networking.netns import run_inside
 
 
 def shell(node, script):

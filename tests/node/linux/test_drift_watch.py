@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.linux.drift_watch import MAX_AGE_S, DriftWatch
+from juneau.node.networking.drift_watch import MAX_AGE_S, DriftWatch
 
 pytestmark = pytest.mark.root
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from juneau.node.linux import exec_in_pod
+from juneau.node.networking import exec_in_pod
 
 
 @pytest.mark.root(bpf=False)

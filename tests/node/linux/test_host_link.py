@@ -13,10 +13,10 @@ import pytest
 
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
-from juneau.node.linux import host_link, underlay_firewall
-from juneau.node.linux.host_network import HostNetwork
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking import host_link, underlay_firewall
+from juneau.node.networking.host_network import HostNetwork
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.process import doctor
 from juneau.node.workers.daemon import egress_rules
 from juneau.packetplane import PlaneError, PlaneSettings

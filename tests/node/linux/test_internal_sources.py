@@ -7,7 +7,7 @@ import pytest
 from scapy.layers.inet import IP, TCP, UDP
 from scapy.layers.l2 import Ether
 
-from juneau.node.linux import host_link, nat_gateway_rules
+from juneau.node.networking import host_link, nat_gateway_rules
 from tests.stand_ins.own_namespace import new_namespace, sh
 
 pytestmark = pytest.mark.root(bpf=False)

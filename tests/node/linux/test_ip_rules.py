@@ -8,8 +8,8 @@ from ipaddress import IPv4Network
 
 import pytest
 
-from juneau.node.linux import host_link
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import host_link
+from juneau.node.networking.netns import run_inside
 from tests.node.linux.host_link_topology import LINK, NODE, POOL, PORT, SERVER, arrives
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import world as world

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from juneau.model.cluster import ClusterView
-from juneau.node.linux import host_link, nat_gateway_rules, probe_routes
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import host_link, nat_gateway_rules, probe_routes
+from juneau.node.networking.netns import run_inside
 from tests.node.linux.host_link_topology import NODE, OTHER_NODE, POOL, PORT, SERVER, SOURCE, arrives
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import keeper as keeper

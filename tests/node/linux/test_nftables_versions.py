@@ -15,7 +15,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.model.egress_destinations import SPECIAL
-from juneau.node.linux import (
+from juneau.node.networking import (
     egress_address_rules,
     host_link,
     nat_gateway_rules,
@@ -23,7 +23,7 @@ from juneau.node.linux import (
     node_port_rules,
     underlay_firewall,
 )
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.workers.daemon import egress_rules
 from juneau.packetplane import PlaneError
 

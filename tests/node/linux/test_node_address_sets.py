@@ -8,10 +8,10 @@ import pytest
 
 from juneau.model.cluster import ClusterView, Machine
 from juneau.model.ids import Mac
-from juneau.node.linux import host_link, nat_gateway_rules, underlay_firewall
-from juneau.node.linux.host_network import HostNetwork
-from juneau.node.linux.nftables import Rules
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking import host_link, nat_gateway_rules, underlay_firewall
+from juneau.node.networking.host_network import HostNetwork
+from juneau.node.networking.nftables import Rules
+from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.packetplane import PlaneSettings
 from tests.node.linux.host_link_topology import LINK
 from tests.node.linux.host_link_topology import connected as connected

@@ -16,9 +16,16 @@ from juneau.linux import netlink_dumps
 from juneau.node.features import node_port_dnat
 from juneau.node.features.node_port_dnat import Dnat
 from juneau.node.features.node_ports import BALANCER_PORTS, NodePortSpec, Port
-from juneau.node.linux import conntrack, host_link, nft_elements, nftables, node_port_rules, underlay_firewall
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking import (
+    conntrack,
+    host_link,
+    nft_elements,
+    nftables,
+    node_port_rules,
+    underlay_firewall,
+)
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.rule_keeper import RuleKeeper
 from tests.node.linux.host_link_topology import NODE, SERVER
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import world as world

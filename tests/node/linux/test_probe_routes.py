@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from juneau.lab.network import namespaces
-from juneau.node.linux import host_link, probe_routes
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import host_link, probe_routes
+from juneau.node.networking.netns import run_inside
 
 pytestmark = pytest.mark.root
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.node.linux.host_link_topology import LINK, SERVER, run
 from tests.node.linux.host_link_topology import connected as connected
 from tests.node.linux.host_link_topology import keeper as keeper

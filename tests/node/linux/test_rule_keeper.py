@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
+from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
 from juneau.packetplane import PlaneError
 
 

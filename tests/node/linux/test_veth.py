@@ -7,8 +7,8 @@ from pyroute2 import IPRoute
 
 from bench.netns import VethEnd, add_veth, ip, namespace
 from juneau.lab.network import namespaces
-from juneau.node.linux import veth
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import veth
+from juneau.node.networking.netns import run_inside
 
 pytestmark = pytest.mark.root
 

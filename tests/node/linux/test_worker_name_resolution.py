@@ -9,7 +9,7 @@ from socketserver import BaseRequestHandler, UDPServer
 import pytest
 from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from juneau.node.workers.daemon import egress_rules
 from juneau.node.workers.nameservers import ClusterDns, with_cluster_dns
 from tests.node.linux.host_link_topology import NODE, SERVER

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.linux import egress_address_rules, nat_gateway_rules, probe_routes, underlay_firewall
+from juneau.node.networking import egress_address_rules, nat_gateway_rules, probe_routes, underlay_firewall
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.sync import ingress_guard
 from juneau.packetplane.bpf.abi import PlaneCounter

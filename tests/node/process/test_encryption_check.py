@@ -8,8 +8,8 @@ import pytest
 from juneau.cli.kubectl import encryption_warning
 from juneau.cli.kubectl.cluster_client import Cluster, Forbidden
 from juneau.lab.network import namespaces
-from juneau.node.base.object_warnings import NodeEvents
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
+from juneau.node.object_warnings import NodeEvents
 from juneau.node.process import doctor, wireguard_bypass_warning
 
 

@@ -7,7 +7,7 @@ import asyncio
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key, ObjectMeta, Pod, Service
 from juneau.control.store.interface import AlreadyExists
-from juneau.node.base.object_warnings import REPEAT_S, NodeEvents
+from juneau.node.object_warnings import REPEAT_S, NodeEvents
 from juneau.node.process.event_writer import EventWriter
 from juneau.testing.network import Network
 

@@ -9,7 +9,7 @@ import typer
 
 from juneau.cli.third_party_service_flags import parse_cluster_dns
 from juneau.model.cluster import ClusterView, EndpointSlice, Service, SliceAddress
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.workers import nameservers
 from juneau.node.workers.daemon import workers as workers_module
 from juneau.node.workers.nameservers import ClusterDns, Texts

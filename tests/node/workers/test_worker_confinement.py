@@ -14,7 +14,7 @@ import pytest
 from juneau.linux import namespaces
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId, Vip
-from juneau.node.linux.rule_keeper import RuleKeeper
+from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.node import Node
 from juneau.node.workers.daemon import worker_lifecycle
 from juneau.node.workers.daemon import workers as workers_module

@@ -12,7 +12,7 @@ from time import perf_counter_ns
 import pytest
 
 from juneau.model.ids import TenantId
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.harness.measurements import effort, measure
 from tests.packetplane.plane_harness import Pod, world
 from tests.stand_ins import plane_objects as objects

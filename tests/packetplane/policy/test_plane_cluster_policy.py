@@ -25,7 +25,7 @@ from juneau.node.features.cluster_network_policies import NodeLabels
 from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.features.network_policies import Peer
 from juneau.node.features.node_ports import NodePortSpec, NodePortVpc, Port
-from juneau.node.linux import node_port_rules
+from juneau.node.networking import node_port_rules
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.flows.denials import read_denials

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from juneau.base.splice import reset_on_close
 from juneau.lab.network import namespaces
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 from tests.harness.example_counts import scaled
 from tests.run.conftest import cwd, require_programs  # noqa: F401 - fixtures
 from tests.run.keyed_apis import keyed_caller, keyed_machine

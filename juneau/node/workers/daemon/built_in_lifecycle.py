@@ -17,9 +17,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from juneau.linux import unix_sockets
 from juneau.linux.libc import pidfd_open
 from juneau.model.ids import Vip
-from juneau.node.base import unix_sockets
 from juneau.node.workers.daemon import dns_self_test, egress_rules, orphan_process_discovery
 from juneau.node.workers.daemon.channel_to_worker import NoAnswer
 from juneau.node.workers.daemon.child_process import AdoptedProcess

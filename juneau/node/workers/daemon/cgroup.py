@@ -41,7 +41,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.linux.libc import pidfd_open, pidfd_send_signal
-from juneau.node.base.unix_sockets import readable
+from juneau.linux.unix_sockets import readable
 
 log = logging.getLogger(__name__)
 

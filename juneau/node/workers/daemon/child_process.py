@@ -18,7 +18,7 @@ from typing import Final
 from juneau.base.rate_limit import RateLimit
 from juneau.linux import namespaces
 from juneau.linux.libc import pidfd_open, pidfd_send_signal
-from juneau.node.base.unix_sockets import readable
+from juneau.linux.unix_sockets import readable
 
 _CLONE_NEWPID: Final = 0x2000_0000
 BYTES_PER_S: Final = 100_000

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from juneau.model import addressing
-from juneau.node.linux import host_link, nftables
+from juneau.node.networking import host_link, nftables
 from juneau.node.workers.daemon import kernel_object_names
 
 FIRST_UID: Final = 2_000_000_000

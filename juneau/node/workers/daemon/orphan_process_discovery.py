@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from juneau.node.base import unix_sockets
+from juneau.linux import unix_sockets
 
 PATTERN: Final = "services-*.sock"
 

@@ -21,9 +21,9 @@ from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.nftables import Rules
-from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.nftables import Rules
+from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
 from juneau.node.workers import messages, nameservers, state_directories
 from juneau.node.workers.cpu_aware_timeouts import sleep_for
 from juneau.node.workers.daemon import egress_rules

@@ -19,12 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
 
-from juneau.base import log_levels
+from juneau.base import log_levels, python_gc_tuning
 from juneau.base.asyncio_helpers import first_of
 from juneau.base.time_slices import paced, run_paced
+from juneau.linux import unix_sockets
 from juneau.model.ids import Vip
 from juneau.netstack.observer import Observer
-from juneau.node.base import python_gc_tuning, unix_sockets
 from juneau.node.workers.heartbeat import Heartbeat
 from juneau.node.workers.messages import BuiltInConfig, Command, FdCommand, WorkerConfig, receive_fds
 from juneau.node.workers.pod_identities import PodIdentities

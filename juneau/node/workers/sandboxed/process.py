@@ -22,13 +22,12 @@ from functools import partial
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Any, Final
 
-from juneau.base import forced_collections, log_levels, package_env
+from juneau.base import forced_collections, log_levels, package_env, python_gc_tuning
 from juneau.base.asyncio_helpers import first_of
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Mac
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.tcp.states import CLOSE_WAIT, ESTABLISHED
-from juneau.node.base import python_gc_tuning
 from juneau.node.workers import nameservers, reload
 from juneau.node.workers.heartbeat import BEAT_S, Heartbeat
 from juneau.node.workers.memory_limit import MemoryLimit

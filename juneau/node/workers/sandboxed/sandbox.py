@@ -20,7 +20,7 @@ from typing import Final
 from juneau.base import inherited_sites
 from juneau.linux import capabilities, mounts, namespaces, seccomp
 from juneau.linux.libc import libc
-from juneau.node.base.parent_death import signal_at_end
+from juneau.linux.parent_death import signal_at_end
 from juneau.node.workers import nameservers, state_directories
 from juneau.node.workers.messages import Profile, Sandbox
 from juneau.node.workers.sandboxed import temporary_disk

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import AbstractContextManager
 from typing import Any, Final, NoReturn, cast
 
+from juneau.base import python_gc_tuning
 from juneau.base.asyncio_helpers import first_of
 from juneau.base.packet_event_counter import Counts
 from juneau.base.time_slices import checkpoint, paced
@@ -24,7 +25,6 @@ from juneau.model.ids import ServiceSpec, Vip
 from juneau.netstack.aio.shared_loop import SharedLoop
 from juneau.netstack.observer import Direction, Observer
 from juneau.netstack.types import Buffer, Link, Micros, Path
-from juneau.node.base import python_gc_tuning
 from juneau.node.observe import connections
 from juneau.node.stacks import Stacks
 from juneau.node.workers import messages, nameservers

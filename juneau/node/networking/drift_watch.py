@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from juneau.linux.netlink_dumps import NETFILTER
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking.netns import run_inside
 
 SETTLE_S: Final = 0.25
 """The kernel announces some changes before it makes them, so only a check this much later proves anything."""

@@ -14,7 +14,7 @@ from ipaddress import IPv4Address
 from socket import AF_INET
 from typing import Final
 
-from juneau.node.linux import host_link, nftables
+from juneau.node.networking import host_link, nftables
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf.abi import EGRESS_VNI
 

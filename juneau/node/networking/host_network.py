@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from juneau.base.asyncio_helpers import postponed
 from juneau.model import egress_addresses, egress_destinations
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Item, Machine
-from juneau.node.linux import (
+from juneau.node.networking import (
     egress_address_rules,
     host_link,
     nat_gateway_rules,
@@ -22,13 +22,13 @@ from juneau.node.linux import (
     probe_routes,
     underlay_firewall,
 )
-from juneau.node.linux.host_link import HostLink
-from juneau.node.linux.netns import run_inside
-from juneau.node.linux.nftables import Rules
-from juneau.node.linux.node_address_sets import NodeSets
-from juneau.node.linux.probe_routes import Target
-from juneau.node.linux.rule_keeper import Check, KeptRules, RuleKeeper
-from juneau.node.linux.wireguard import host_link_mtu
+from juneau.node.networking.host_link import HostLink
+from juneau.node.networking.netns import run_inside
+from juneau.node.networking.nftables import Rules
+from juneau.node.networking.node_address_sets import NodeSets
+from juneau.node.networking.probe_routes import Target
+from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
+from juneau.node.networking.wireguard import host_link_mtu
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.packetplane.types import HOST_LINK_ADDRESS

@@ -12,9 +12,9 @@ from typing import Final
 
 from juneau.base.asyncio_helpers import in_thread
 from juneau.base.interruptible_work import batched
-from juneau.node.linux import conntrack, node_port_rules
-from juneau.node.linux.host_link import GATEWAY_SOURCE
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import conntrack, node_port_rules
+from juneau.node.networking.host_link import GATEWAY_SOURCE
+from juneau.node.networking.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf.abi import ConntrackKey
 from juneau.packetplane.flows.kernel_conntrack_gc import SWEEP_BATCH, ConntrackSweep

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from juneau.node.linux.host_link import EGRESS_SOURCES, GATEWAY_SOURCE, IFNAME, TABLE
-from juneau.node.linux.nftables import Chain, Rules
+from juneau.node.networking.host_link import EGRESS_SOURCES, GATEWAY_SOURCE, IFNAME, TABLE
+from juneau.node.networking.nftables import Chain, Rules
 
 COUNTERS: Final = (
     "gateway_to_node",

@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from juneau.base.asyncio_helpers import postponed
-from juneau.node.linux.drift_watch import DriftWatch
-from juneau.node.linux.host_link import failing
+from juneau.node.networking.drift_watch import DriftWatch
+from juneau.node.networking.host_link import failing
 from juneau.packetplane import PlaneError
 
 _LASTING_AFTER_FAILURES: Final = 3

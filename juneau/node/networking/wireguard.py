@@ -29,8 +29,8 @@ from typing import IO, Final
 from juneau.linux import mounts
 from juneau.linux.namespaces import CLONE_NEWNET, unshare
 from juneau.model.wireguard_claims import Peer
-from juneau.node.linux.host_link import failing
-from juneau.node.linux.netns import in_new_thread, run_inside
+from juneau.node.networking.host_link import failing
+from juneau.node.networking.netns import in_new_thread, run_inside
 from juneau.packetplane import PlaneError, PlaneSettings, tc_filters, vxlan
 
 HEADER_BYTES: Final = 60

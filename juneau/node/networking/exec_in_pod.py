@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 if __name__ == "__main__":  # `-S` leaves out site-packages
-    sys.path.append(os.path.dirname(__file__).removesuffix("/juneau/node/linux"))
+    sys.path.append(os.path.dirname(__file__).removesuffix("/juneau/node/networking"))
 
 from juneau.linux.mounts import (
     MS_BIND,

@@ -20,10 +20,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from juneau.local.relay import KernelSocket
 from juneau.model import addressing
 from juneau.node.workers.heartbeat import BEAT_S, BLOCKED_S
 from juneau.node.workers.visible_files import ETC, WRITABLE, shown
+from juneau.serve_local.relay import KernelSocket
 from juneau.services.framework import STATE_VARIABLE
 
 log = logging.getLogger(__name__)

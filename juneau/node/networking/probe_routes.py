@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.linux import netlink_dumps
 from juneau.model import probe_ports
-from juneau.node.linux import host_link, nftables
+from juneau.node.networking import host_link, nftables
 from juneau.packetplane.types import HOST_LINK_ADDRESS
 
 Target: TypeAlias = tuple[IPv4Address, int]

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from juneau.linux import netlink_dumps
 from juneau.linux.netlink_dumps import attribute
-from juneau.node.linux import nfnetlink
-from juneau.node.linux.nfnetlink import NESTED
-from juneau.node.linux.nftables import Table
+from juneau.node.networking import nfnetlink
+from juneau.node.networking.nfnetlink import NESTED
+from juneau.node.networking.nftables import Table
 
 AT_ONCE: Final = 256
 """The most elements that callers should pass to one `commit`. Packing them holds the GIL for half a

@@ -8,9 +8,9 @@ from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from juneau.model.cluster import Machine
-from juneau.node.linux import nat_gateway_rules, nft_elements, underlay_firewall
-from juneau.node.linux.host_link import TABLE
-from juneau.node.linux.nft_elements import Element
+from juneau.node.networking import nat_gateway_rules, nft_elements, underlay_firewall
+from juneau.node.networking.host_link import TABLE
+from juneau.node.networking.nft_elements import Element
 
 
 class Change(NamedTuple):

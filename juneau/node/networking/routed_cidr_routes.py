@@ -14,7 +14,7 @@ from collections.abc import Collection
 from ipaddress import IPv4Network
 from typing import Any, Final
 
-from juneau.node.linux import host_link, ip_rules
+from juneau.node.networking import host_link, ip_rules
 
 LAST_NODE_UID: Final = 1_999_999_998
 """Above it are the users of the built-in services and of workers, which connect on behalf of tenants."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from juneau.model.ids import Mac
-from juneau.node.linux import netns
+from juneau.node.networking import netns
 
 POD_IFNAME: Final = "eth0"
 _NO_SUCH_DEVICE: Final = 19

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.node.linux import ip_rules
-from juneau.node.linux.host_link import EGRESS_SOURCES, IFNAME, failing
-from juneau.node.linux.nftables import Chain, Rules, Table
+from juneau.node.networking import ip_rules
+from juneau.node.networking.host_link import EGRESS_SOURCES, IFNAME, failing
+from juneau.node.networking.nftables import Chain, Rules, Table
 from juneau.packetplane.bpf import abi
 
 TABLE: Final = Table("ip", "juneau_egress")

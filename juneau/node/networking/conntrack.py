@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from juneau.base.interruptible_work import batched
 from juneau.linux import netlink_dumps
 from juneau.linux.netlink_dumps import attribute
-from juneau.node.linux import nfnetlink
-from juneau.node.linux.nfnetlink import NESTED
+from juneau.node.networking import nfnetlink
+from juneau.node.networking.nfnetlink import NESTED
 
 # From linux/netfilter/nfnetlink_conntrack.h
 _GET = 0x101

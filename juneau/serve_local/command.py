@@ -30,11 +30,11 @@ from typing import Any, Final, TypeAlias
 from juneau.base import last_data
 from juneau.base.asyncio_helpers import first_of
 from juneau.base.foreground import run_with
-from juneau.local import LocalError, worker
-from juneau.local.relay import LOCALHOST, listen
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
 from juneau.netstack.capture import Capture
+from juneau.serve_local import LocalError, worker
+from juneau.serve_local.relay import LOCALHOST, listen
 from juneau.services import ServiceError
 from juneau.services.limits import GRACE_S, STOP_GRACE_S, TRIAL_S
 

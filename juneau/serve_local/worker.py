@@ -24,16 +24,16 @@ from typing import Final, NamedTuple
 from juneau.base import forced_collections, last_data, log_levels
 from juneau.base.asyncio_helpers import first_of, until
 from juneau.linux.libc import raise_file_limit
-from juneau.local import added_hosts, sandbox_warnings
-from juneau.local.node import LocalNode, Loop
-from juneau.local.relay import KernelSocket, Relay, listen
-from juneau.local.sandbox_warnings import SandboxWarnings
 from juneau.model.ids import Protocol, ServiceSpec, VirtualAddr
 from juneau.netstack.aio import monotonic_us
 from juneau.netstack.aio.last_data import wait_for_readers
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Observer
 from juneau.node.workers import drain, reload
+from juneau.serve_local import added_hosts, sandbox_warnings
+from juneau.serve_local.node import LocalNode, Loop
+from juneau.serve_local.relay import KernelSocket, Relay, listen
+from juneau.serve_local.sandbox_warnings import SandboxWarnings
 from juneau.services import LoadError, ServiceError, VirtualService, draining, members, secret_files
 from juneau.services.framework import USE_ASYNCIO
 from juneau.services.hosting import own_log, process_exit

@@ -17,9 +17,9 @@ from ipaddress import IPv4Address, IPv4Network, collapse_addresses
 from typing import Final, TypeAlias
 
 from juneau.model.ids import Protocol
-from juneau.node.linux import conntrack, host_link, nft_elements, nftables
-from juneau.node.linux.nft_elements import Element
-from juneau.node.linux.routed_cidr_routes import LAST_NODE_UID
+from juneau.node.networking import conntrack, host_link, nft_elements, nftables
+from juneau.node.networking.nft_elements import Element
+from juneau.node.networking.routed_cidr_routes import LAST_NODE_UID
 from juneau.packetplane.bpf import abi
 
 TABLE: Final = nftables.Table("ip", "juneau_in")

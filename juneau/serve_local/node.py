@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final, NamedTuple, cast
 from uuid import NAMESPACE_DNS, uuid4, uuid5
 
-from juneau.local import CIDR, POD, POD_ADDRESS
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Pod, Vpc
 from juneau.model.ids import VirtualAddr
@@ -25,6 +24,7 @@ from juneau.netstack.observer import complete_pieces
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import Link, TxPacket
 from juneau.node.stacks import Stacks
+from juneau.serve_local import CIDR, POD, POD_ADDRESS
 from juneau.services import Registry, ServiceError, VirtualService, members, secret_files
 from juneau.services.draining import DrainEvent
 from juneau.services.hosting.kernel_tls import KernelTls

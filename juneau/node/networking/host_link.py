@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple
 
 from juneau.linux import netlink_dumps
 from juneau.model.ids import Mac
-from juneau.node.linux import ip_rules, nftables, veth
-from juneau.node.linux.netns import run_inside
+from juneau.node.networking import ip_rules, nftables, veth
+from juneau.node.networking.netns import run_inside
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.types import HOST_LINK_ADDRESS, HOST_NAT_SOURCE
