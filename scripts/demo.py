@@ -14,10 +14,10 @@ from juneau.node.process.doctor import missing_for_labs
 from juneau.serve_local.node import LocalNode, Loop
 from juneau.serve_local.relay import Relay, listen
 from juneau.services import load_service
-from juneau.services.dns import names
-from juneau.services.dns.message import Type, build_query
-from juneau.services.dns.service import DnsService
-from juneau.services.dns.upstream_replies import records_of
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.message import Type, build_query
+from juneau.services.built_in.dns.service import DnsService
+from juneau.services.built_in.dns.upstream_replies import records_of
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 DEMO = EXAMPLES / "demo"

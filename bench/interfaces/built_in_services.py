@@ -26,7 +26,7 @@ from bench.peers.process import installed, listens, serving
 from juneau.lab.network import namespaces
 from juneau.lab.state import find_pod
 from juneau.node.networking.netns import run_inside
-from juneau.services.ntp import service as ntp_service
+from juneau.services.built_in.ntp import service as ntp_service
 
 _PINNED: Final = Settings(busy_poll=False)
 _PEER_ADDRESS: Final = "10.81.0.3"

@@ -9,7 +9,7 @@ from pathlib import Path
 from bench.model import BenchError, run
 from bench.netns import ip, within
 from bench.peers.process import installed, serving
-from juneau.services.dns.settings import ResolverSettings, read_resolv_conf
+from juneau.services.built_in.dns.settings import ResolverSettings, read_resolv_conf
 
 
 @contextmanager

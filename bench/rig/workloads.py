@@ -17,7 +17,7 @@ from juneau.model.ids import Protocol
 from juneau.netstack.wire import vnet
 from juneau.packetplane.bpf import abi
 from juneau.services import Listener, VirtualService
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from juneau.testing import packets
 
 MSS: Final = 1450 - 20 - 32

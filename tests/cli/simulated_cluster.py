@@ -39,8 +39,8 @@ from juneau.node.sync import view_builder
 from juneau.node.sync.watch_scope import WatchGroup, WatchScope
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.dns.service import DnsService
-from juneau.services.dns.settings import DnsSettings
+from juneau.services.built_in.dns.service import DnsService
+from juneau.services.built_in.dns.settings import DnsSettings
 from tests.cli import bpf_prediction
 from tests.stand_ins import node_view
 

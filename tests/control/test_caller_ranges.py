@@ -208,7 +208,7 @@ async def test_no_range_has_addresses_of_the_clusters_pods_or_services():
 
 
 async def test_only_subnets_of_a_provider_that_allows_it_have_the_lookup():
-    from juneau.services.caller_lookup.service import CallerLookup
+    from juneau.services.built_in.caller_lookup.service import CallerLookup
 
     cluster = Cluster([claim_of(CallerLookup())])
     await cluster.start()

@@ -34,8 +34,8 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.client import ApiStore
 from juneau.control.store.cluster_connection import ClusterConnection
 from juneau.model.ids import TenantId
-from juneau.services.dns.resolver import Resolver
-from juneau.services.dns.settings import ResolverSettings
+from juneau.services.built_in.dns.resolver import Resolver
+from juneau.services.built_in.dns.settings import ResolverSettings
 from tests.stand_ins.node_view import view
 from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 

@@ -34,8 +34,8 @@ from juneau.control.store.informer import Informer
 from juneau.control.webhooks.review import Reviewer
 from juneau.model.addressing import InstalledService
 from juneau.model.tenant_trust import Tenancy
-from juneau.services.dns.settings import DnsSettings
-from juneau.services.proxy.settings import ProxySettings
+from juneau.services.built_in.dns.settings import DnsSettings
+from juneau.services.built_in.proxy.settings import ProxySettings
 from tests.control.cluster import Cluster, parse
 from tests.control.long_lists import having, resource
 from tests.manifests import large_objects

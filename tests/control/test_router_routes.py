@@ -6,7 +6,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.admission import Denied
 from juneau.control.controllers.metrics import ControllerMetrics
 from juneau.model.addressing import InstalledService
-from juneau.services.dns.settings import DnsSettings
+from juneau.services.built_in.dns.settings import DnsSettings
 from tests.control.cluster import Cluster, parse
 from tests.manifests.manifest_text import ROUTING, backends, ours, service, subnet, vpc
 from tests.node.observe.scraped_metrics import total

@@ -14,7 +14,7 @@ from juneau.model.addressing import InstalledService
 from juneau.model.settings_questions import NoVerdict
 from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import ServiceSettings
-from juneau.services.dns.settings import DnsSettings
+from juneau.services.built_in.dns.settings import DnsSettings
 from tests.cli.simulated_cluster import core, network, ours, pod, service
 
 STRICT = Tenancy(strict=True)

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from juneau.node.observe.client import get
-from juneau.services.ntp.message import SECOND
-from juneau.services.ntp.reference_clocks import MAX_DISTANCE
+from juneau.services.built_in.ntp.message import SECOND
+from juneau.services.built_in.ntp.reference_clocks import MAX_DISTANCE
 from tests.harness.measurements import measure
 from tests.lab.labcli import JUNEAU, LabCli
 from tests.manifests.manifest_text import pod, subnet, vpc

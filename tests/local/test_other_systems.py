@@ -26,7 +26,7 @@ for package in ("juneau.netstack", "juneau.services", "juneau.testing"):
 """
 KQUEUE = """
 import selectors, socket, threading, time
-from juneau.services.ntp.reference_clocks import node_clock
+from juneau.services.built_in.ntp.reference_clocks import node_clock
 from juneau.testing.network import Network
 
 def wait():

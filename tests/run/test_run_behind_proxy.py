@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from juneau.services.dns.settings import ResolverSettings, read_resolv_conf
+from juneau.services.built_in.dns.settings import ResolverSettings, read_resolv_conf
 from tests.run.company_network import PROXY_HOST, URL, office_of
 from tests.run.keyed_apis import KEY, keyed_caller, keyed_machine, new_repository
 from tests.run.run_machine import PYTHON, WITH_PYTHON

@@ -11,7 +11,7 @@ import pytest
 from juneau.base.splice import splice
 from juneau.run.gateway import dns, egress
 from juneau.run.gateway.uploads import Uploads
-from juneau.services.dns.message import Rcode
+from juneau.services.built_in.dns.message import Rcode
 from tests.timing.waiting import until
 
 HOST = "11.1.0.1"

@@ -12,7 +12,7 @@ from juneau.run.gateway import dns, egress
 from juneau.run.sandbox.confinement import Confinement, Files
 from juneau.run.sandbox.paths import Access, Paths, read_untrusted
 from juneau.run.sandbox.write_guard import WriteGuard
-from juneau.services.dns.message import Rcode
+from juneau.services.built_in.dns.message import Rcode
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import contextlib
 import pytest
 from hypothesis import Phase, settings
 
-from juneau.services.dns.message import build_query
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.message import build_query
+from juneau.services.built_in.dns.service import DnsService
 from juneau.testing.fuzz import check_tenants, fuzz, replay
 from juneau.testing.strategies import Receive, Send
 from tests.docs.doc_blocks import ROOT
@@ -42,7 +42,7 @@ def with_upstream(name, **service_settings):
 
 DNS = DnsService(upstreams=["192.0.2.53"], finds_loops=False)
 EVERY_NAME = with_upstream("dns", allow=["*"])
-SYSLOG = "juneau.services.syslog.service:SyslogService"
+SYSLOG = "juneau.services.built_in.syslog.service:SyslogService"
 SINK = with_upstream("syslog", sink=f"tcp://{WEB}:80")
 PROXIED = [
     PUT % f"http://{WEB}/".encode(),
@@ -52,11 +52,11 @@ PROXIED = [
 TARGETS = {
     "dns-udp": (DNS, [QUERY], {"udp": 53, **EVERY_NAME}),
     "dns-tcp": (DNS, [len(QUERY).to_bytes(2) + QUERY] * 2, {"tcp": 53, **EVERY_NAME}),
-    "ntp": ("juneau.services.ntp.service:NtpService", [b"\x23" + bytes(39) + b"12345678"], {}),
+    "ntp": ("juneau.services.built_in.ntp.service:NtpService", [b"\x23" + bytes(39) + b"12345678"], {}),
     "syslog-udp": (SYSLOG, [b'<13>1 - host app 1 - [a b="c"] text'], {"udp": 514, **SINK}),
     "syslog-tcp": (SYSLOG, [b"8 <13>text<13>app[1]: line\n"], {"tcp": 514, **SINK}),
     "proxy": (
-        "juneau.services.proxy.service:ProxyService",
+        "juneau.services.built_in.proxy.service:ProxyService",
         PROXIED,
         with_upstream("proxy", allow=[f"{WEB}:80"]),
     ),

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from juneau.services.proxy.local_address import is_local
-from juneau.services.syslog.settings import SyslogSettings
-from juneau.services.syslog.sink_connection import Connection
+from juneau.services.built_in.proxy.local_address import is_local
+from juneau.services.built_in.syslog.settings import SyslogSettings
+from juneau.services.built_in.syslog.sink_connection import Connection
 
 
 @pytest.mark.parametrize(("address", "expected"), [("127.0.0.1", True), ("203.0.113.77", False)])

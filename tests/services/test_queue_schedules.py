@@ -10,13 +10,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from juneau.services.dns import forwarder, names
-from juneau.services.dns.message import Type, build_query, parse_query
-from juneau.services.dns.settings import ResolverSettings, Upstream
-from juneau.services.dns.upstream_cache import UpstreamConfig
+from juneau.services.built_in.dns import forwarder, names
+from juneau.services.built_in.dns.message import Type, build_query, parse_query
+from juneau.services.built_in.dns.settings import ResolverSettings, Upstream
+from juneau.services.built_in.dns.upstream_cache import UpstreamConfig
+from juneau.services.built_in.syslog import forwarder as syslog_forwarder
+from juneau.services.built_in.syslog.settings import SyslogSettings
 from juneau.services.hosting import vpc_threads
-from juneau.services.syslog import forwarder as syslog_forwarder
-from juneau.services.syslog.settings import SyslogSettings
 from juneau.services.udp_handler_task_queue import Job, JobQueue, JobTimeout
 from juneau.testing.network import Network
 from tests.timing.waiting import until

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from juneau.services import LoadError, VirtualService, load_service
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from juneau.services.load import load_services
 from juneau.services.members import id_of
 from juneau.testing.services import ServiceNetwork

@@ -11,7 +11,7 @@ import pytest
 from pydantic import Field
 
 from juneau.services import ServiceError, ServiceSettings, VirtualService
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from juneau.testing.services import ServiceNetwork
 
 

@@ -17,8 +17,8 @@ from juneau.model.domain_patterns import parse_name, patterns_matching
 from juneau.model.ids import ServiceId, TenantId
 from juneau.model.name_grants import GatewayNames, NameRule, gateway_port, gateway_rule_id
 from juneau.run.gateway.egress import GRANT_S, Grants
-from juneau.services.dns import names
-from juneau.services.dns.message import (
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.message import (
     TCP_MAX,
     Answer,
     Query,
@@ -29,8 +29,8 @@ from juneau.services.dns.message import (
     build_answer,
     parse_query,
 )
-from juneau.services.dns.resolver import FromPod
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.resolver import FromPod
+from juneau.services.built_in.dns.service import DnsService
 from juneau.services.udp_handler_runner import PacketRequest, Responder
 
 MAX_NAMES: Final = 1000

@@ -22,7 +22,7 @@ from juneau.netstack.aio.forwarder import Refusal, TcpRequest, UdpFlow
 from juneau.run import CIDR
 from juneau.run.gateway.keepalive import Keepalive
 from juneau.run.gateway.uploads import Uploads
-from juneau.services.proxy.local_address import is_local
+from juneau.services.built_in.proxy.local_address import is_local
 
 GRANT_S: Final = 3600
 """The number of seconds for which an address stays allowed after the lookup, and after each new connection.

@@ -643,7 +643,7 @@ class ServiceNetwork(Network):
 def _check_aliases(item: Vpc | Subnet) -> None:
     # Imported here, because only tests with settings need pydantic.
     from juneau.model.virtual_service_settings import InvalidSettings, read
-    from juneau.services.dns.settings import DnsSettings
+    from juneau.services.built_in.dns.settings import DnsSettings
 
     try:
         read(DnsSettings, item.settings["dns"])

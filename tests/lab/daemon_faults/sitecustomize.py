@@ -53,6 +53,6 @@ if FAULT == "slow start" and "juneau.node.workers.sandboxed.process" in sys.orig
 
     VirtualService.start = start
 if FAULT == "resolver" and "juneau.node.workers.sandboxed.built_in_process" in sys.orig_argv:
-    from juneau.services.dns.service import DnsService
+    from juneau.services.built_in.dns.service import DnsService
 
     DnsService.handle_udp = lambda self, request, _: request.payload[:2] + b"\x81\x82" + request.payload[4:]

@@ -28,9 +28,9 @@ from juneau.model.policy import has_service_routing
 from juneau.node.node import Node
 from juneau.packetplane import PlaneError, RouteEntry, RouteType
 from juneau.packetplane.bpf import abi
-from juneau.services.dns import names
-from juneau.services.dns.cluster_zone import Zone
-from juneau.services.dns.message import Type
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.cluster_zone import Zone
+from juneau.services.built_in.dns.message import Type
 from tests.node.endpoint_objects import GUEST, SHOP, SHOP_DB, TABLES, backends, of_pod, pod, service, view_of
 from tests.node.node_fakes import calls_of_changes
 from tests.node.recording_plane import RecordingPlane

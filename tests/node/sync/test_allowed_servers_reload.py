@@ -15,7 +15,7 @@ from juneau.node.process import allowed_servers_reload
 from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.node.workers.sandboxed.view_replica import ViewReplica
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from juneau.services.members import claim_of
 from tests.manifests.manifest_text import ours, subnet, vpc
 from tests.node.sync.reconciled_node import ControlPlane

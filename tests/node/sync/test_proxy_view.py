@@ -18,9 +18,9 @@ from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.virtual_service_settings import read
 from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler
-from juneau.services.proxy.errors import Failure, Reason
-from juneau.services.proxy.policy import check_address
-from juneau.services.proxy.settings import ProxySettings
+from juneau.services.built_in.proxy.errors import Failure, Reason
+from juneau.services.built_in.proxy.policy import check_address
+from juneau.services.built_in.proxy.settings import ProxySettings
 from tests.manifests.manifest_text import service, subnet, vpc
 from tests.node.recording_plane import RecordingPlane
 from tests.timing.waiting import until

@@ -17,7 +17,7 @@ from juneau.model.ids import DEFAULT_VPC_ID, ServiceId
 from juneau.model.netpol import cluster_policy
 from juneau.packetplane import PlaneSettings
 from juneau.packetplane.bpf import abi, abi_cluster_policy, loader
-from juneau.services.dns.forwarder import STALE_TTL
+from juneau.services.built_in.dns.forwarder import STALE_TTL
 
 HEADER = loader.source_directory() / "include" / "juneau_abi.h"
 needs_tools = pytest.mark.skipif(not shutil.which("clang"), reason="no clang (apt install clang)")

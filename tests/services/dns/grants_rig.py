@@ -13,9 +13,9 @@ from juneau.model.name_grants import GatewayNames, NameRule
 from juneau.node import change_impact
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.name_grants import NameGrantMaps
-from juneau.services.dns.message import parse_query
-from juneau.services.dns.resolver import Resolver
-from juneau.services.dns.settings import DnsSettings, ResolverSettings
+from juneau.services.built_in.dns.message import parse_query
+from juneau.services.built_in.dns.resolver import Resolver
+from juneau.services.built_in.dns.settings import DnsSettings, ResolverSettings
 from tests.services.dns.dns_cluster import ALPHA, VIEW, changed, read
 from tests.services.dns.upstream import reply_to, upstream
 

@@ -17,8 +17,8 @@ from juneau.netstack.wire.checksum import checksum
 from juneau.node.node import Node
 from juneau.packetplane import PlaneSettings, ReturnPath
 from juneau.packetplane.bpf import loader
-from juneau.services.dns import kernel_cache, resolver, service
-from juneau.services.dns.upstream_replies import build_upstream_query, parse_reply
+from juneau.services.built_in.dns import kernel_cache, resolver, service
+from juneau.services.built_in.dns.upstream_replies import build_upstream_query, parse_reply
 from tests.packetplane import plane_prog_run
 from tests.packetplane.frames import ethernet, ipv4
 from tests.packetplane.plane_harness import GATEWAY_MAC, world

@@ -4,9 +4,9 @@ import pytest
 
 from juneau.model.name_grants import SWEEP_S, GatewayNames, NameRule
 from juneau.packetplane.bpf.abi_name_grants import GRANT, GRANT_USED
-from juneau.services.dns import renewal
-from juneau.services.dns.aliases import MAX_ORIGINS, MAX_TARGETS, Aliases, Origin
-from juneau.services.dns.answer_grants import GRACE_S
+from juneau.services.built_in.dns import renewal
+from juneau.services.built_in.dns.aliases import MAX_ORIGINS, MAX_TARGETS, Aliases, Origin
+from juneau.services.built_in.dns.answer_grants import GRACE_S
 from tests.services.dns.dns_cluster import ALPHA, BETA
 from tests.services.dns.grants_rig import ADDRESS, OTHER, RULE, WWW, any_name
 from tests.services.dns.grants_rig import node as node

@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.model.ids import TenantId
-from juneau.services.dns import resolver
-from juneau.services.dns.answer_cache import HOT_MAX_QUERY, HOT_PER_TENANT
+from juneau.services.built_in.dns import resolver
+from juneau.services.built_in.dns.answer_cache import HOT_MAX_QUERY, HOT_PER_TENANT
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed
 
 TENANTS: Final = [ALPHA, BETA, BARE, TenantId(9, 900)]

@@ -16,9 +16,9 @@ from juneau.model.cluster import DnsRecord, DnsZone
 from juneau.model.name_grants import EVERY_VPC, GatewayNames, NameRule, PolicyNames, pattern_id
 from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.packetplane.bpf import abi, abi_name_grants
-from juneau.services.dns.answer_grants import GRACE_S, MAX_GRANTS, WRITES_PER_S
-from juneau.services.dns.forwarder import STALE_TTL
-from juneau.services.dns.settings import DnsSettings
+from juneau.services.built_in.dns.answer_grants import GRACE_S, MAX_GRANTS, WRITES_PER_S
+from juneau.services.built_in.dns.forwarder import STALE_TTL
+from juneau.services.built_in.dns.settings import DnsSettings
 from tests.manifests.cluster_policies import egress, manifest
 from tests.services.dns.dns_cluster import ALPHA, BETA, SUFFIX, service
 from tests.services.dns.grants_rig import ADDRESS, OTHER, WWW, Node, any_name

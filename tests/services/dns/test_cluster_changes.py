@@ -22,10 +22,10 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import TenantId
 from juneau.node.node import Node
-from juneau.services.dns import resolver as resolver_module
-from juneau.services.dns.resolver import Resolver
-from juneau.services.dns.service import DnsService
-from juneau.services.dns.settings import ResolverSettings
+from juneau.services.built_in.dns import resolver as resolver_module
+from juneau.services.built_in.dns.resolver import Resolver
+from juneau.services.built_in.dns.service import DnsService
+from juneau.services.built_in.dns.settings import ResolverSettings
 from tests.services.dns.dns_changes import ITEMS, NAMES, WEB
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, VIEW, changed, rows
 from tests.stand_ins.null_plane import NullPlane

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from juneau.node.node import Node
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from tests.packetplane.plane_harness import Pod, world
 from tests.services.dns.dns_cluster import ALPHA, SUFFIX, VIEW, changed
 from tests.services.dns.zone_table import NODATA, TABLE

@@ -14,7 +14,7 @@ from juneau.netstack.aio import AsyncStack
 from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, TxPacket
 from juneau.services import Registry
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from juneau.services.runtime.service_manager import ServiceManager
 from juneau.testing.packets import udp
 from tests.services.service_fakes import FakeMaps, subnet, view

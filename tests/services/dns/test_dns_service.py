@@ -12,7 +12,7 @@ import pytest
 from juneau.model.cluster import Service
 from juneau.model.ids import TenantId
 from juneau.netstack.types import parse_ip
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from tests.services.dns.upstream import reply_to, upstream
 from tests.services.service_stacks import count, node
 from tests.timing.waiting import settle

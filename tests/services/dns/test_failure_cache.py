@@ -8,8 +8,13 @@ import dns.flags
 import dns.rcode
 import pytest
 
-from juneau.services.dns.settings import Upstream
-from juneau.services.dns.upstream_cache import FAILURES_PER_VPC, CacheKey, FailureCache, UpstreamConfig
+from juneau.services.built_in.dns.settings import Upstream
+from juneau.services.built_in.dns.upstream_cache import (
+    FAILURES_PER_VPC,
+    CacheKey,
+    FailureCache,
+    UpstreamConfig,
+)
 from tests.services.dns.dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed
 from tests.services.dns.upstream import reply_to, upstream
 

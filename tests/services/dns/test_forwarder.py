@@ -19,13 +19,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.netstack.types import Malformed
-from juneau.services.dns import forwarder, names
-from juneau.services.dns.forwarder import DEQUEUED_PER_CLIENT, Quota
-from juneau.services.dns.message import Type, build_query, parse_query
-from juneau.services.dns.settings import Upstream, parse_upstream, read_resolv_conf
-from juneau.services.dns.timeouts import EXPIRED_AT_ONCE
-from juneau.services.dns.upstream_cache import MAX_BODY, CacheKey, ReplyCache, UpstreamConfig
-from juneau.services.dns.upstream_replies import Reply, build_from_reply, matches, parse_reply, records_of
+from juneau.services.built_in.dns import forwarder, names
+from juneau.services.built_in.dns.forwarder import DEQUEUED_PER_CLIENT, Quota
+from juneau.services.built_in.dns.message import Type, build_query, parse_query
+from juneau.services.built_in.dns.settings import Upstream, parse_upstream, read_resolv_conf
+from juneau.services.built_in.dns.timeouts import EXPIRED_AT_ONCE
+from juneau.services.built_in.dns.upstream_cache import MAX_BODY, CacheKey, ReplyCache, UpstreamConfig
+from juneau.services.built_in.dns.upstream_replies import (
+    Reply,
+    build_from_reply,
+    matches,
+    parse_reply,
+    records_of,
+)
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, read, rows
 from tests.services.dns.upstream import reply_to, upstream
 from tests.timing.waiting import until

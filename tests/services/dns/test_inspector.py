@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from juneau.model.cluster import DnsZone, VpcEndpoint
-from juneau.services.dns.diagnostic_requests import Inspector
+from juneau.services.built_in.dns.diagnostic_requests import Inspector
 from juneau.services.framework import QuestionError
 from tests.services.dns.dns_cluster import SUFFIX, VIEW, DnsCluster, changed
 from tests.services.dns.upstream import reply_to, upstream

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.packetplane.maps.dns_cache import LEASE_S
-from juneau.services.dns import kernel_cache
+from juneau.services.built_in.dns import kernel_cache
 from tests.services.dns.dns_changes import ITEMS, NAMES, RECORD, ZONE
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, pod, service
 from tests.services.dns.kernel_cache_rig import (

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from juneau.model.cluster import VpcEndpoint
 from juneau.model.ids import TenantId
-from juneau.services.dns import answer_cache, names, resolver
-from juneau.services.dns.message import CD, HEADER, QUESTION, RD, Type, build_opt, build_query
+from juneau.services.built_in.dns import answer_cache, names, resolver
+from juneau.services.built_in.dns.message import CD, HEADER, QUESTION, RD, Type, build_opt, build_query
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, SUFFIX, VIEW, DnsCluster, changed, service
 
 ZONE: Final = names.encode("cluster.local")

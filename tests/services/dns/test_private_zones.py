@@ -10,7 +10,7 @@ import dns.rcode
 import pytest
 
 from juneau.model.cluster import DnsRecord, DnsZone, VpcEndpoint
-from juneau.services.dns.querylog import KEPT, QueryLog
+from juneau.services.built_in.dns.querylog import KEPT, QueryLog
 from tests.services.dns.dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, rows
 from tests.services.dns.upstream import reply_to, upstream
 

@@ -16,10 +16,10 @@ from juneau.model.ids import TenantId
 from juneau.model.list_limits import DNS_UPSTREAMS
 from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import InvalidSettings, ServerNotAllowed, read
-from juneau.services.dns.message import Type, build_query
-from juneau.services.dns.names import encode
-from juneau.services.dns.settings import DnsSettings, Upstream, parse_upstream
-from juneau.services.dns.upstream_health import MOST_PROBED, UpstreamHealth
+from juneau.services.built_in.dns.message import Type, build_query
+from juneau.services.built_in.dns.names import encode
+from juneau.services.built_in.dns.settings import DnsSettings, Upstream, parse_upstream
+from juneau.services.built_in.dns.upstream_health import MOST_PROBED, UpstreamHealth
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 from tests.services.dns.dns_cluster import ALPHA, SUFFIX, TCP, VIEW, DnsCluster, changed, service, subnet
 from tests.timing.counted_calls import counted_calls

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from juneau.model.cluster import EndpointSlice, SliceAddress
 from juneau.model.name_grants import EVERY_VPC, NameRule, PolicyNames
 from juneau.node import change_impact
-from juneau.services.dns import names, scopes
-from juneau.services.dns.message import TCP_MAX, Type, build_answer, build_query, parse_query
+from juneau.services.built_in.dns import names, scopes
+from juneau.services.built_in.dns.message import TCP_MAX, Type, build_answer, build_query, parse_query
 from tests.services.dns.dns_changes import ITEMS, NAMES, RECORD, ZONE
 from tests.services.dns.dns_cluster import ALPHA, BETA, SUFFIX, VIEW, DnsCluster, changed, pod, service
 

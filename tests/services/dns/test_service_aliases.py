@@ -10,7 +10,7 @@ from juneau.model.cluster import DnsZone
 from juneau.model.dns_aliases import aliases_of
 from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.node import change_impact
-from juneau.services.dns.settings import DnsSettings
+from juneau.services.built_in.dns.settings import DnsSettings
 from tests.services.dns.dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed, rows
 from tests.services.dns.upstream import reply_to, upstream
 

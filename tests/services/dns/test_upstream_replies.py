@@ -7,8 +7,8 @@ import struct
 import pytest
 
 from juneau.netstack.types import Malformed
-from juneau.services.dns.message import parse_query
-from juneau.services.dns.upstream_replies import matches, parse_reply
+from juneau.services.built_in.dns.message import parse_query
+from juneau.services.built_in.dns.upstream_replies import matches, parse_reply
 
 QUESTION = b"\1a\7example\0\0\1\0\1"
 IDENT, REPLY, SERVFAIL, NXDOMAIN = 7, 0x8180, 2, 3

@@ -16,8 +16,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from juneau.netstack.types import Malformed
-from juneau.services.dns import names
-from juneau.services.dns.message import Reject, build_answer, parse_query
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.message import Reject, build_answer, parse_query
 from tests.services.dns.dns_cluster import PODS, SUFFIX, VIEW, DnsCluster, changed, read, rows, slices
 
 WEB = f"web.default.{SUFFIX}"

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import h11
 
-from juneau.services.proxy.service import PORT as PROXY_PORT
+from juneau.services.built_in.proxy.service import PORT as PROXY_PORT
 from tests.lab.real_worker import HOST, UPSTREAM
 from tests.services.every_byte.forwarding_service import PORTS
 

@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from juneau.services.proxy.service import ProxyService
+from juneau.services.built_in.proxy.service import ProxyService
 from juneau.testing.services import ServiceNetwork
 from tests.harness.example_counts import scaled
 from tests.lab.real_worker import (

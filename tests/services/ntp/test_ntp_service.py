@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from juneau.model.virtual_service_settings import InvalidSettings, read
-from juneau.services.ntp import reference_clocks, service
-from juneau.services.ntp.service import REFERENCE_ID, REQUESTS, WINDOW_S, NtpService
-from juneau.services.ntp.settings import NtpSettings
+from juneau.services.built_in.ntp import reference_clocks, service
+from juneau.services.built_in.ntp.service import REFERENCE_ID, REQUESTS, WINDOW_S, NtpService
+from juneau.services.built_in.ntp.settings import NtpSettings
 from juneau.testing.services import ServiceNetwork
 from tests.services.ntp.time_server import FORMAT, Reply, TimeServer, ask, exchange, request
 

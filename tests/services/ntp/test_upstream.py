@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from juneau.services.ntp.message import Packet, from_timestamp, parse, to_timestamp
-from juneau.services.ntp.reference_clocks import ClockReading, agreeing
-from juneau.services.ntp.service import NtpService
+from juneau.services.built_in.ntp.message import Packet, from_timestamp, parse, to_timestamp
+from juneau.services.built_in.ntp.reference_clocks import ClockReading, agreeing
+from juneau.services.built_in.ntp.service import NtpService
 from juneau.testing.services import ServiceNetwork
 from tests.services.ntp.time_server import Reply, TimeServer, ask
 

@@ -14,8 +14,8 @@ import dns.rrset
 import h11
 
 from juneau.model.cluster import Service
-from juneau.services.dns.service import DnsService
-from juneau.services.proxy.service import PORT, ProxyService
+from juneau.services.built_in.dns.service import DnsService
+from juneau.services.built_in.proxy.service import PORT, ProxyService
 from juneau.testing.services import ServiceNetwork
 
 WEB = "93.184.216.34"

@@ -7,9 +7,9 @@ import pytest
 
 from juneau.model.cluster import Service
 from juneau.model.netpol.cluster_policy import NamespaceLabels, PolicyAudit
-from juneau.services.proxy.cluster_network_policy_check import AdminRules
-from juneau.services.proxy.errors import Failure
-from juneau.services.proxy.quotas import Client
+from juneau.services.built_in.proxy.cluster_network_policy_check import AdminRules
+from juneau.services.built_in.proxy.errors import Failure
+from juneau.services.built_in.proxy.quotas import Client
 from tests.manifests.cluster_policies import ALL_PODS, ANYWHERE, app, converted, egress, ingress
 from tests.services.proxy.proxy_network import WEB, ProxyNetwork, connect, get, opened
 

@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from juneau.model.ids import TenantId
-from juneau.services.proxy import quotas
-from juneau.services.proxy.buffer_sizing import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
+from juneau.services.built_in.proxy import quotas
+from juneau.services.built_in.proxy.buffer_sizing import CONNECTION_BYTES, LARGE_BYTES, QUIET_S
 from tests.services.proxy.proxy_network import ProxyNetwork, connect, get, opened, talk
 
 BODY = 4_000_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from juneau.services.proxy.message import MAX_FIELDS, Request, Response
+from juneau.services.built_in.proxy.message import MAX_FIELDS, Request, Response
 
 
 @pytest.mark.parametrize("name", ["Connection", "TE"])

@@ -8,7 +8,7 @@ from asyncio import StreamReader, StreamWriter
 
 import pytest
 
-from juneau.services.proxy.stream_io import Peer
+from juneau.services.built_in.proxy.stream_io import Peer
 from tests.services.proxy.proxy_network import OK, ProxyNetwork, connect, get, opened
 
 CHUNKED = "Transfer-Encoding: chunked\r\n"

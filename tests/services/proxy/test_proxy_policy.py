@@ -20,9 +20,9 @@ from juneau.model.cluster import (
     SliceAddress,
 )
 from juneau.model.virtual_service_settings import InvalidSettings, read
-from juneau.services.proxy import quotas
-from juneau.services.proxy.service import ProxyService
-from juneau.services.proxy.settings import ProxySettings
+from juneau.services.built_in.proxy import quotas
+from juneau.services.built_in.proxy.service import ProxyService
+from juneau.services.built_in.proxy.settings import ProxySettings
 from juneau.testing.services import ServiceNetwork
 from tests.services.proxy.proxy_network import WEB, ProxyNetwork, connect, get, opened, talk
 
@@ -189,7 +189,7 @@ def test_invalid_rules_are_explained(rule: str):
 
 def test_the_access_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(quotas, "LOG_LINES", 4)
-    caplog.set_level(logging.INFO, "juneau.services.proxy")
+    caplog.set_level(logging.INFO, "juneau.services.built_in.proxy")
     with ProxyNetwork() as net:
         net.configure("blue", accessLog=True)
         net.run(talk(get()), on=net.green)
@@ -207,7 +207,7 @@ def test_the_access_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.Mo
 
 
 def test_the_class_is_loaded_without_the_code_for_http():
-    code = "import sys, juneau.services.proxy.service as s; exit(s.__package__ + '.session' in sys.modules)"
+    code = "import sys, juneau.services.built_in.proxy.service as s; exit(s.__package__ + '.session' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 

@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from juneau.services.proxy import quotas
-from juneau.services.proxy.quotas import WINDOW_S
+from juneau.services.built_in.proxy import quotas
+from juneau.services.built_in.proxy.quotas import WINDOW_S
 from tests.services.proxy.proxy_network import ProxyNetwork, connect, get, opened, talk
 
 

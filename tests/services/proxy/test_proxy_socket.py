@@ -14,11 +14,11 @@ import pytest
 
 from juneau.model.ids import TenantId
 from juneau.netstack.aio.send_queue import unsent
-from juneau.services.proxy.buffer_sizing import LARGE, SMALL, Buffers
-from juneau.services.proxy.errors import Failure
-from juneau.services.proxy.quotas import Client, MemoryQuota
-from juneau.services.proxy.stream_io import SERVER, Peer
-from juneau.services.proxy.upstream import _open_streams
+from juneau.services.built_in.proxy.buffer_sizing import LARGE, SMALL, Buffers
+from juneau.services.built_in.proxy.errors import Failure
+from juneau.services.built_in.proxy.quotas import Client, MemoryQuota
+from juneau.services.built_in.proxy.stream_io import SERVER, Peer
+from juneau.services.built_in.proxy.upstream import _open_streams
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from juneau.model import addressing
 from juneau.model.cluster import Pod
 from juneau.model.ids import Mac, Protocol, ServiceId, TenantId, Vip
 from juneau.services import Listener, Registry, ServiceError, VirtualService, get_readiness, readiness
-from juneau.services.dns.service import DnsService
+from juneau.services.built_in.dns.service import DnsService
 from juneau.services.framework import FunctionService, QuestionError
 from juneau.services.runtime.desired_bindings import ListenerId, StartBinding, StopBinding, reconcile
 from juneau.services.runtime.service_manager import ServiceManager

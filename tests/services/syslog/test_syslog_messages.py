@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from juneau.model.virtual_service_settings import InvalidSettings, read
-from juneau.services.syslog.framing import FrameSplitter
-from juneau.services.syslog.message_normalization import Origin, with_origin
-from juneau.services.syslog.settings import SyslogSettings, parse_sink
+from juneau.services.built_in.syslog.framing import FrameSplitter
+from juneau.services.built_in.syslog.message_normalization import Origin, with_origin
+from juneau.services.built_in.syslog.settings import SyslogSettings, parse_sink
 
 ORIGIN = Origin("blue", "front", "shop", "web", "10.80.0.10", "n1")
 ELEMENT = b'[vpc@32473 vpc="blue" subnet="front" ns="shop" pod="web" ip="10.80.0.10" node="n1" seq="7"]'

@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from juneau.netstack.types import parse_ip
-from juneau.services.syslog import forwarder
-from juneau.services.syslog.receiver import PER_ITERATION
-from juneau.services.syslog.service import LINGER_S, SyslogService
-from juneau.services.syslog.settings import SyslogSettings
+from juneau.services.built_in.syslog import forwarder
+from juneau.services.built_in.syslog.receiver import PER_ITERATION
+from juneau.services.built_in.syslog.service import LINGER_S, SyslogService
+from juneau.services.built_in.syslog.settings import SyslogSettings
 from juneau.testing.services import ServiceNetwork
 from tests.stand_ins.self_signed import certificate
 

@@ -12,9 +12,9 @@ from juneau.control.api.resources import Key
 from juneau.model.cluster import ClusterView, Pod, Service
 from juneau.model.dns_aliases import aliases_of
 from juneau.node.features.causes import Cause, Reason, explain_domain_denial, explain_service_failure
-from juneau.services.dns import names
-from juneau.services.dns.local_names import LocalNames
-from juneau.services.dns.message import Answer, Rcode, Type
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.local_names import LocalNames
+from juneau.services.built_in.dns.message import Answer, Rcode, Type
 
 _NDOTS: Final = 5
 _MOST_ALIASES: Final = 8

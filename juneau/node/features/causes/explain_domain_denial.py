@@ -10,9 +10,9 @@ from juneau.model.virtual_service_settings import InvalidSettings
 from juneau.node.features.causes import Cause
 from juneau.node.features.causes.traced_packet import TracedPacket
 from juneau.packetplane.bpf.abi import PlaneCounter
-from juneau.services.dns import names
-from juneau.services.dns.outside_names import OutsideNames, why_denied
-from juneau.services.dns.settings import DnsSettings
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.outside_names import OutsideNames, why_denied
+from juneau.services.built_in.dns.settings import DnsSettings
 from juneau.services.runtime.per_subnet_settings import SettingsReader
 
 

@@ -20,7 +20,7 @@ from juneau.model.cluster import (
 from juneau.model.policy import Denial
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.explain_route_lookup import service_ranges
-from juneau.services.dns.cluster_zone import KUBE_DNS
+from juneau.services.built_in.dns.cluster_zone import KUBE_DNS
 
 _NAMED: Final = 5
 

@@ -19,8 +19,8 @@ from juneau.node.workers.messages import send_fds
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io import packet_socket
-from juneau.services.dns import names
-from juneau.services.dns.message import Rcode, Type, build_query
+from juneau.services.built_in.dns import names
+from juneau.services.built_in.dns.message import Rcode, Type, build_query
 
 TIMEOUT_S: Final = 15.0
 _IFINDEX: Final = 0xFFFF_FFFF
