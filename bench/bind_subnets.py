@@ -28,10 +28,10 @@ from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import MAX_VNI, TenantId
 from juneau.node.node import Node
-from juneau.node.workers.settings import WorkerSettings
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
-from juneau.services.load import ServiceReference, packages
+from juneau.supervision.settings import WorkerSettings
+from juneau.worker.load import ServiceReference, packages
 
 BINDINGS: Final = 3
 PER_VPC: Final = 10

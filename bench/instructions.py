@@ -26,7 +26,7 @@ from bench.report import markdown
 from bench.rig import runs, web, workloads
 from bench.rig.rig import LOOPS, CountingWorkerLoop, Rig, WorkerLoop
 from juneau.base import python_gc_tuning
-from juneau.services.hosting import process
+from juneau.worker.servers import process
 
 WORKLOADS: Final[dict[str, Callable[[], workloads.Workload]]] = {
     "connection": workloads.Connect,

@@ -14,9 +14,9 @@ from juneau.control.api.resources import ALL, API_VERSION, USER_KINDS, CustomRes
 from juneau.node.observe.counter_help import SERVICE, explain
 from juneau.node.observe.metrics import _SUMS
 from juneau.services import ServiceSettings, VirtualService
-from juneau.services.load import own_services
 from juneau.services.metrics import Family
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.load import own_services
 from scripts.api_reference import pages as api
 
 DOCS: Final = Path(__file__).parents[1] / "docs/reference"

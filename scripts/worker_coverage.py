@@ -17,8 +17,8 @@ from typing import Final
 from coverage import Coverage
 
 _SANDBOXED: Final = {
-    "juneau.node.workers.sandboxed.process",
-    "juneau.node.workers.sandboxed.built_in_process",
+    "juneau.worker.process.process",
+    "juneau.worker.process.built_in_process",
 }
 
 

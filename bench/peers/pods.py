@@ -30,7 +30,7 @@ from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.networking import underlay_firewall
 from juneau.packetplane import Nic, PlaneError, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
-from juneau.services.runtime.registry import Registry
+from juneau.worker.host.registry import Registry
 
 _CIDR: Final = IPv4Network("10.80.0.0/24")
 _SERVER, _CLIENT = _CIDR[11], _CIDR[10]

@@ -31,10 +31,10 @@ from juneau.packetplane.io.reader import TapReader
 from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.types import Nic, PlaneSettings, ReturnPath
 from juneau.services import Registry, VirtualService
-from juneau.services.hosting.complete_uvloop import CompleteUvloop
-from juneau.services.hosting.loop import ServiceLoop
-from juneau.services.hosting.task_exits import contain_exits
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker.host.service_manager import ServiceManager
+from juneau.worker.servers.complete_uvloop import CompleteUvloop
+from juneau.worker.servers.loop import ServiceLoop
+from juneau.worker.servers.task_exits import contain_exits
 
 TENANT: Final = TenantId(1, 100)
 POD_IP, VIP, DNS_VIP = "10.80.0.10", "10.80.0.3", "10.80.0.2"

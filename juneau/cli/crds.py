@@ -59,8 +59,8 @@ def explain(
     """
     from juneau.control.api.discovery.explain import explain as describe
     from juneau.lab.state import StateDir
-    from juneau.services.load import load_services
-    from juneau.services.members import claim_of
+    from juneau.worker.load import load_services
+    from juneau.worker.members import claim_of
 
     state = StateDir(named(lab).state_dir).read() if os.geteuid() == 0 else None
     references = services or (state.services if state else ())

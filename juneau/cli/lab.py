@@ -59,7 +59,7 @@ from juneau.cli.third_party_service_flags import (
 if TYPE_CHECKING:
     from juneau.lab.lab import Lab
     from juneau.lab.settings import LabSettings
-    from juneau.node.workers.settings import WorkerSettings
+    from juneau.supervision.settings import WorkerSettings
 
 app = typer.Typer(
     cls=CommandGroup,
@@ -386,7 +386,7 @@ def _lab(
     the installed ones. Raise ManifestError or LoadError before anything is created.
     """
     from juneau.lab.lab import Lab
-    from juneau.services.load import load_services
+    from juneau.worker.load import load_services
 
     found = read_manifests(files, namespace)
     services = load_services(references)
@@ -398,7 +398,7 @@ def _lab(
 
 
 def worker_settings(settings: LabSettings, readable: Sequence[Path] | None, reload: bool) -> WorkerSettings:
-    from juneau.node.workers.settings import WorkerSettings
+    from juneau.supervision.settings import WorkerSettings
 
     return WorkerSettings(settings.state_dir, readable=tuple(readable or ()), reload=reload)
 

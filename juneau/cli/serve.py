@@ -30,8 +30,8 @@ from juneau.cli.terminal_output import (
 
 if TYPE_CHECKING:
     from juneau.lab.settings import LabSettings
-    from juneau.node.workers.settings import WorkerSettings
-    from juneau.services.load import ServiceReference
+    from juneau.supervision.settings import WorkerSettings
+    from juneau.worker.load import ServiceReference
 
 _USE_LOCAL: Final = "; add --local to serve at 127.0.0.1 instead"
 
@@ -139,7 +139,7 @@ def serve(
             fail("serve: --add-host needs --local (in a lab, give `juneau lab up` a Service)", USAGE)
         need_root("serve", _USE_LOCAL)
     from juneau.serve_local import CIDR, POD_ADDRESS
-    from juneau.services.load import ServiceReference
+    from juneau.worker.load import ServiceReference
 
     vip = CIDR.network_address + (vip_offset or 0)
     if vip == POD_ADDRESS:
@@ -270,11 +270,11 @@ def _in_lab(
     from juneau.lab.lab import Lab
     from juneau.lab.serve_command_manifests import manifests
     from juneau.model import addressing
-    from juneau.node.workers.settings import ServiceOptions, normalized
     from juneau.serve_local import POD
-    from juneau.services.load import built_in, load_package, own_services, packages
-    from juneau.services.runtime.service_checks import check
-    from juneau.services.setting_flags import vpc_settings
+    from juneau.supervision.settings import ServiceOptions, normalized
+    from juneau.worker.host.service_checks import check
+    from juneau.worker.load import built_in, load_package, own_services, packages
+    from juneau.worker.setting_flags import vpc_settings
 
     [package] = packages([reference], installed=False)
     [service] = load_package(package)

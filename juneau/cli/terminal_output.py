@@ -118,8 +118,8 @@ def _status(error: Exception) -> int:
     if isinstance(error, LabError | LocalError | NodeError | StoreError):
         return FAILED
     from juneau.packetplane import PlaneError
-    from juneau.services.load import LoadError
-    from juneau.services.runtime.service_checks import ServiceError
+    from juneau.worker.host.service_checks import ServiceError
+    from juneau.worker.load import LoadError
 
     if isinstance(error, LoadError | ServiceError):
         return USAGE

@@ -15,7 +15,7 @@ import typer
 from juneau.base import package_env
 from juneau.cli.terminal_output import USAGE, fail
 from juneau.model import link_local_service_addresses
-from juneau.node.workers.settings import MOST_WORKERS, TMP_MIB, ServiceOptions, normalized
+from juneau.supervision.settings import MOST_WORKERS, TMP_MIB, ServiceOptions, normalized
 
 ServiceSecrets = Annotated[
     list[str] | None,

@@ -95,7 +95,7 @@ def validate(
     """
     from juneau.lab.manifest_validation import check, installation
     from juneau.lab.service_process_assignment import of_packages
-    from juneau.services.load import ServiceReference, load_services, packages
+    from juneau.worker.load import ServiceReference, load_services, packages
 
     paths = [*(files or ()), *(more or ())]
     if not paths:

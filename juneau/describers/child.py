@@ -24,15 +24,15 @@ import juneau
 from juneau.base import package_env
 from juneau.linux import capabilities, landlock, seccomp
 from juneau.linux.parent_death import signal_at_end
-from juneau.node.workers.memory_limit import MemoryLimit
-from juneau.node.workers.sandboxed.sandbox import PROCESSES
-from juneau.node.workers.visible_files import ETC, WRITABLE, shown
 from juneau.services import isolation
 from juneau.services.framework import VirtualService
-from juneau.services.hosting.process import prepare
-from juneau.services.load import LoadError, ServicePackage, load_package
-from juneau.services.members import claim_of
 from juneau.services.references import short
+from juneau.supervision.memory_limit import MemoryLimit
+from juneau.supervision.visible_files import ETC, WRITABLE, shown
+from juneau.worker.load import LoadError, ServicePackage, load_package
+from juneau.worker.members import claim_of
+from juneau.worker.process.sandbox import PROCESSES
+from juneau.worker.servers.process import prepare
 
 if TYPE_CHECKING:
     from juneau.model.virtual_service_settings import ServiceSettings

@@ -24,8 +24,8 @@ from juneau.describers.child import DescriberConfig
 from juneau.describers.verdicts import Verdicts
 from juneau.model.addressing import InstalledService, PodFile
 from juneau.model.settings_questions import Verdict
-from juneau.node.workers import memory_limit
 from juneau.services import isolation
+from juneau.supervision import memory_limit
 
 log = logging.getLogger(__name__)
 

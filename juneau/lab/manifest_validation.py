@@ -25,7 +25,7 @@ from juneau.lab.pods.supported_pod_fields import LabPodSpec
 from juneau.lab.settings import NODE_ADDRESS
 from juneau.model.cluster import DEFAULT_SUBNET
 from juneau.services.framework import VirtualService
-from juneau.services.members import claim_of
+from juneau.worker.members import claim_of
 
 
 def installation(

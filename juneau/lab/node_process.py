@@ -25,7 +25,7 @@ from juneau.lab.pods.launch_plan import node_netns
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabError, StateDir
 from juneau.node.observe import client
-from juneau.node.workers.settings import NETNS_VARIABLE, WorkerSettings
+from juneau.supervision.settings import NETNS_VARIABLE, WorkerSettings
 
 if TYPE_CHECKING:
     from juneau.control.store.embedded import EmbeddedStore

@@ -19,7 +19,7 @@ from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
 from juneau.linux.capabilities import missing_privilege
-from juneau.services.hosting.task_exits import contain_exits
+from juneau.worker.servers.task_exits import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED_S: Final = 1.0

@@ -12,10 +12,10 @@ from typing import NamedTuple
 from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import Subnet, Vpc
-from juneau.node.workers.settings import ServiceOptions, normalized, why_one_worker
 from juneau.services.framework import VirtualService
-from juneau.services.load import NODE_DAEMON, LoadError, ServicePackage, load_package, own_services
-from juneau.services.members import has_app, has_listeners
+from juneau.supervision.settings import ServiceOptions, normalized, why_one_worker
+from juneau.worker.load import NODE_DAEMON, LoadError, ServicePackage, load_package, own_services
+from juneau.worker.members import has_app, has_listeners
 
 
 class ServicePlacement(NamedTuple):

@@ -13,7 +13,7 @@ from juneau.lab.pods.launch_plan import netns_prefix
 from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir
 from juneau.node.networking import host_link, veth
-from juneau.node.workers.daemon import kernel_leftover_cleanup as workers
+from juneau.node.workers import kernel_leftover_cleanup as workers
 
 log = logging.getLogger(__name__)
 

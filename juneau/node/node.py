@@ -24,10 +24,10 @@ from juneau.base import python_gc_tuning
 from juneau.base.asyncio_helpers import HandoverLock, attempt, postponed, uninterrupted
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.resources import Key
+from juneau.model import change_impact
 from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
 from juneau.model.index import Index, Named, name_of
 from juneau.model.tenant_trust import Tenancy
-from juneau.node import change_impact
 from juneau.node.features.base import Feature
 from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.networking.host_link import HostLink
@@ -35,14 +35,14 @@ from juneau.node.networking.host_network import HostNetwork
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.probe_routes import Target
 from juneau.node.networking.rule_keeper import RuleKeeper
-from juneau.node.stacks import Stacks
-from juneau.node.workers.daemon.workers import Workers
-from juneau.node.workers.pod_identities import PodIdentities
+from juneau.node.workers.workers import Workers
 from juneau.packetplane import Nic, PlaneError, ReturnPath, StackInput
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.framework import VirtualService
-from juneau.services.runtime.registry import Registry
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker.host.registry import Registry
+from juneau.worker.host.service_manager import ServiceManager
+from juneau.worker.process.stacks import Stacks
+from juneau.worker_protocol.pod_identities import PodIdentities
 
 log = logging.getLogger(__name__)
 

@@ -255,7 +255,7 @@ def _listen(port: int) -> socket.socket:
 
 def _new_loop(*, for_services: bool) -> Any:
     if for_services:
-        from juneau.services.hosting.loop import new_loop
+        from juneau.worker.servers.loop import new_loop
 
         return new_loop()
     try:

@@ -23,16 +23,17 @@ from juneau.netstack.aio.transport import is_finished
 from juneau.netstack.observer import complete_pieces
 from juneau.netstack.tcp import TcpConnection
 from juneau.netstack.types import Link, TxPacket
-from juneau.node.stacks import Stacks
 from juneau.serve_local import CIDR, POD, POD_ADDRESS
-from juneau.services import Registry, ServiceError, VirtualService, members, secret_files
+from juneau.services import Registry, ServiceError, VirtualService, secret_files
 from juneau.services.draining import DrainEvent
-from juneau.services.hosting.kernel_tls import KernelTls
-from juneau.services.hosting.loop import ServiceLoop
-from juneau.services.hosting.open_servers import random_port
-from juneau.services.runtime import standalone
-from juneau.services.runtime.service_manager import ServiceManager
-from juneau.services.runtime.vip_table import VipMaps
+from juneau.worker import members
+from juneau.worker.host import standalone
+from juneau.worker.host.service_manager import ServiceManager
+from juneau.worker.host.vip_table import VipMaps
+from juneau.worker.process.stacks import Stacks
+from juneau.worker.servers.kernel_tls import KernelTls
+from juneau.worker.servers.loop import ServiceLoop
+from juneau.worker.servers.open_servers import random_port
 
 _NODE: Final = "local"
 _FIRST_ID: Final = 2

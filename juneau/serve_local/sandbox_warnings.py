@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from juneau.model import addressing
-from juneau.node.workers.heartbeat import BEAT_S, BLOCKED_S
-from juneau.node.workers.visible_files import ETC, WRITABLE, shown
 from juneau.serve_local.relay import KernelSocket
 from juneau.services.framework import STATE_VARIABLE
+from juneau.supervision.heartbeat import BEAT_S, BLOCKED_S
+from juneau.supervision.visible_files import ETC, WRITABLE, shown
 
 log = logging.getLogger(__name__)
 

@@ -29,21 +29,22 @@ from juneau.netstack.aio import monotonic_us
 from juneau.netstack.aio.last_data import wait_for_readers
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Observer
-from juneau.node.workers import drain, reload
 from juneau.serve_local import added_hosts, sandbox_warnings
 from juneau.serve_local.node import LocalNode, Loop
 from juneau.serve_local.relay import KernelSocket, Relay, listen
 from juneau.serve_local.sandbox_warnings import SandboxWarnings
-from juneau.services import LoadError, ServiceError, VirtualService, draining, members, secret_files
+from juneau.services import LoadError, ServiceError, VirtualService, draining, secret_files
 from juneau.services.framework import USE_ASYNCIO
-from juneau.services.hosting import own_log, process_exit
-from juneau.services.hosting.process import prepare
-from juneau.services.hosting.task_exits import contain_exits
 from juneau.services.limits import GRACE_S, STOP_GRACE_S
-from juneau.services.load import ServiceReference, load_package, packages
-from juneau.services.runtime import life_cycle, standalone
-from juneau.services.runtime.programs import StartStopProgram
-from juneau.services.setting_flags import vpc_settings
+from juneau.worker import members, reload
+from juneau.worker.host import life_cycle, standalone
+from juneau.worker.host.programs import StartStopProgram
+from juneau.worker.load import ServiceReference, load_package, packages
+from juneau.worker.servers import own_log, process_exit
+from juneau.worker.servers.process import prepare
+from juneau.worker.servers.task_exits import contain_exits
+from juneau.worker.setting_flags import vpc_settings
+from juneau.worker_protocol import drain
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import yaml
 from juneau_credential_proxy import rules_file
 
 from juneau.control.api.resources import ANNOTATIONS
-from juneau.services.load import own_services
+from juneau.worker.load import own_services
 from scripts.promises import ROOT, Entries
 
 _CHART: Final = ROOT / "deploy/chart"

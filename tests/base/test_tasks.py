@@ -12,8 +12,8 @@ import pytest
 import uvloop
 
 from juneau.base.asyncio_helpers import attempt, finish, in_thread
-from juneau.services.hosting.loop import new_loop
-from juneau.services.hosting.task_exits import TaskExit, contain_exits
+from juneau.worker.servers.loop import new_loop
+from juneau.worker.servers.task_exits import TaskExit, contain_exits
 
 
 async def test_finish_returns_the_result_and_passes_it_on():

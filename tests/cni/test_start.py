@@ -14,11 +14,11 @@ from juneau.control.store.interface import Unavailable
 from juneau.node.cni import install
 from juneau.node.daemon import Daemon
 from juneau.node.sync import reconciler
-from juneau.node.workers.settings import WorkerSettings
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
-from juneau.services import load
+from juneau.supervision.settings import WorkerSettings
+from juneau.worker import load
 from tests.cni.cni_harness import NODE, cni_harness, pings, start
 from tests.manifests.manifest_text import pod, service, subnet, vpc
 from tests.stand_ins.refusing_nft import refuse
@@ -142,7 +142,7 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
     async with cni_harness(node) as world:
         await world.stop()
         refuse(monkeypatch, node.directory, "skgid")
-        raising("node.workers.daemon.process_launcher.ChildProcess")(monkeypatch, world)
+        raising("node.workers.process_launcher.ChildProcess")(monkeypatch, world)
         workers = WorkerSettings(node.directory, built_in=load.built_in([]))
         world.daemon = Daemon(replace(world.settings, workers=workers), world.store, [], packages=packages)
         await world.daemon.start()

@@ -15,7 +15,7 @@ from juneau.control.controllers import vpc as vpc_controller
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.control.webhooks import daemon_set_warnings
 from juneau.model.caller_addresses import DEFAULT_POOL, check_pool
-from juneau.services.members import claim_of
+from juneau.worker.members import claim_of
 from tests.control import admission_kit as kit
 from tests.control.cluster import Cluster, parse
 from tests.manifests.manifest_text import subnet, vpc

@@ -10,7 +10,7 @@ from juneau.control.api.resources import Pod, RouteTable
 from juneau.control.ipam_audit import service_ranges
 from juneau.control.store.interface import Refused
 from juneau.services.built_in.proxy.service import ProxyService
-from juneau.services.members import claim_of
+from juneau.worker.members import claim_of
 from tests.control.cluster import SERVICES, Cluster, parse
 from tests.manifests.manifest_text import ours, pod, service, subnet, vpc
 

@@ -25,7 +25,7 @@ from juneau.model.virtual_service_settings import InvalidSettings
 from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.sync import revocation
 from juneau.services.built_in.dns.settings import DnsSettings
-from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.per_subnet_settings import SettingsReader
 from tests.cli.simulated_cluster import core, ours, pod, service
 from tests.control.cluster import Cluster
 from tests.harness.example_counts import scaled

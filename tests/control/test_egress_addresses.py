@@ -9,7 +9,7 @@ from juneau.control.api.resources import AllocationClaim, NATGateway, Node
 from juneau.control.ipam_audit import audit
 from juneau.control.store.interface import Refused
 from juneau.services.built_in.proxy.service import ProxyService
-from juneau.services.members import claim_of
+from juneau.worker.members import claim_of
 from tests.control.cluster import Cluster, node, parse
 from tests.manifests.manifest_text import ours, subnet, vpc
 

@@ -13,7 +13,7 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import USER_KINDS, EndpointSlice, Resource, Service, Vpc
 from juneau.control.store.interface import Refused
 from juneau.model.list_limits import LIMITS, QUOTAS, ROUTES_PER_VPC, TRANSIT_ROUTES_PER_VPC, Limit
-from juneau.services.load import own_services
+from juneau.worker.load import own_services
 from tests.control.cluster import Cluster
 from tests.control.long_lists import NAMESPACE, having, resource, with_list
 from tests.manifests import large_objects

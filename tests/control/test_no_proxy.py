@@ -12,7 +12,7 @@ from juneau.control.api.mutation.keep_injected_fields import keep_additions
 from juneau.control.api.mutation.pod_subnet_and_dns import mutate_pod
 from juneau.model.addressing import InstalledService
 from juneau.services.built_in.proxy.service import ProxyService
-from juneau.services.members import claim_of
+from juneau.worker.members import claim_of
 from tests.manifests.manifest_text import pod, subnet, vpc
 
 PLAIN = Installation([InstalledService("dns", 2), claim_of(ProxyService())])

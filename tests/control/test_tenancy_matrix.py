@@ -17,8 +17,8 @@ from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import ServerNotAllowed
 from juneau.services.built_in.syslog.service import SyslogService
 from juneau.services.built_in.syslog.settings import SyslogSettings
-from juneau.services.members import claim_of
-from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.per_subnet_settings import SettingsReader
+from juneau.worker.members import claim_of
 from tests.control.cluster import SERVICES, Cluster
 from tests.control.strict_tenancy import ROOT, WEBHOOKS_AFFINITY, J, with_policy
 from tests.manifests.manifest_text import subnet, vpc

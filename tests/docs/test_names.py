@@ -7,7 +7,7 @@ from functools import cache
 
 from juneau.control.controllers.metrics import ControllerMetrics
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain
-from juneau.services.load import own_services
+from juneau.worker.load import own_services
 from scripts.promises import user_docs
 from tests.docs.doc_blocks import ROOT, anchors
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from juneau.control.api.resources import ALL, CustomResource
-from juneau.services.load import own_services
+from juneau.worker.load import own_services
 from scripts import reference
 
 

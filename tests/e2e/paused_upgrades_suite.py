@@ -21,7 +21,7 @@ from tests.e2e.phases import Phase
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.OWN_VALUES
 
-WORKER = b"juneau.node.workers.sandboxed.process"
+WORKER = b"juneau.worker.process.process"
 LONGEST_PAUSE_S = 6
 
 deployed = loaded_applications.deployed

@@ -16,10 +16,10 @@ import pytest
 
 from bench.rig.rig import LOOPS, Clock, Rig
 from bench.rig.workloads import STREAMS, Client, Handlers
-from juneau.node.workers.sandboxed.service_runner import _RemoteMaps
-from juneau.node.workers.sandboxed.view_replica import ViewReplica
 from juneau.services import Registry, VirtualService
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker.host.service_manager import ServiceManager
+from juneau.worker.process.service_runner import _RemoteMaps
+from juneau.worker.process.view_replica import ViewReplica
 from tests.services.service_fakes import FakeStack, subnet, view
 from tests.timing.waiting import until
 

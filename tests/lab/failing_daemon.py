@@ -22,8 +22,8 @@ from juneau.node.process.node_lock import NodeLock
 from juneau.node.sync import encryption
 from juneau.node.sync.encryption import Encryption
 from juneau.node.sync.ingress_guard import IngressGuard
-from juneau.node.workers.daemon import dns_self_test
-from juneau.node.workers.daemon.workers import Workers
+from juneau.node.workers import dns_self_test
+from juneau.node.workers.workers import Workers
 from juneau.packetplane import vxlan
 from juneau.packetplane.bpf import loader
 

@@ -18,7 +18,7 @@ from juneau.lab.state import find_pod
 from juneau.netstack.aio import AsyncStack
 from juneau.node.networking import exec_in_pod
 from juneau.services.framework import VirtualService
-from juneau.services.load import load_services
+from juneau.worker.load import load_services
 from tests.lab.labcli import TWO_VPCS, pod
 from tests.timing.waiting import until
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.workers.daemon.built_in_lifecycle import WRITABLE_MAPS
+from juneau.node.workers.built_in_lifecycle import WRITABLE_MAPS
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.dns_cache import LEASE_S
 from juneau.packetplane.maps.pinned_map_readers import open_map

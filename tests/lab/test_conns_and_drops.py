@@ -16,7 +16,7 @@ from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.node.observe.client import capture
-from juneau.services.load import load_services
+from juneau.worker.load import load_services
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
 from tests.timing.waiting import until, wait_until
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.workers.daemon import egress_rules
+from juneau.node.workers import egress_rules
 from tests.harness.measurements import measure_seconds
 from tests.lab.labcli import TWO_VPCS, LabCli
 from tests.lab.probe_lab import ADDRESS, SERVE, SLEEP, call

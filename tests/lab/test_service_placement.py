@@ -8,7 +8,7 @@ import pytest
 
 from juneau.lab.service_process_assignment import share
 from juneau.services import VirtualService
-from juneau.services.load import NODE_DAEMON, ServicePackage, ServiceReference, placed
+from juneau.worker.load import NODE_DAEMON, ServicePackage, ServiceReference, placed
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
 
 SERVICE = """

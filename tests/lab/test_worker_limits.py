@@ -115,7 +115,7 @@ service.tasks = [asyncio.create_task(compute()) for _ in range(23)]  # the timeo
 
 FILL = """
 import os, threading
-from juneau.node.workers.sandboxed import resource_monitor
+from juneau.worker.process import resource_monitor
 resource_monitor.CHECK_EVERY_S = 0.1
 resource_monitor.CHECKS_TO_RECOVER = {checks}
 service.kept = []

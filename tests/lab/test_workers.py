@@ -21,7 +21,7 @@ import pytest
 
 from juneau.lab.network import namespaces
 from juneau.node.networking.netns import run_inside
-from juneau.node.workers.sandboxed import forks
+from juneau.worker.process import forks
 from tests.harness.measurements import effort, measure
 from tests.lab import labcli
 from tests.lab.isolated_host import isolated_host
@@ -294,7 +294,7 @@ def test_a_worker_gets_only_the_addresses_of_its_services(shared: LabCli) -> Non
     """It has the channel to the node daemon, through which it asks for addresses."""
     code = """
 from juneau.model.ids import Mac, Protocol, ServiceSpec, Vip, VirtualAddr
-from juneau.services.members import id_of
+from juneau.worker.members import id_of
 subnet = service.view.subnets['blue']
 tenant = service.view.tenant(subnet)
 for last in (1, 2, 10, 21):

@@ -9,7 +9,7 @@ import pytest
 from pydantic import SecretStr
 
 from juneau.services import ServiceError, ServiceSettings, VirtualService
-from juneau.services.setting_flags import vpc_settings
+from juneau.worker.setting_flags import vpc_settings
 
 SERVICE = """
 from juneau.services import ServiceSettings, VirtualService

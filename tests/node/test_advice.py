@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from juneau.node.workers import state_directories
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import bpffs
+from juneau.supervision import state_directories
 
 pytestmark = pytest.mark.root(bpf=False)
 

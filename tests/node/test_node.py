@@ -24,11 +24,12 @@ from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId
 from juneau.netstack.types import Endpoint
 from juneau.node.node import Node
-from juneau.node.observe import client, connections, metrics, service_and_failure_stats
+from juneau.node.observe import client, metrics, service_and_failure_stats
 from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.observe.health import Health
 from juneau.packetplane import Nic, PlaneError, RouteType, tc_filters
 from juneau.packetplane.bpf import abi
+from juneau.worker.process import connections
 from tests.harness.measurements import effort, measure, measure_seconds
 from tests.node.node_fakes import Three, nic, node_of, view_of
 from tests.stand_ins import plane_objects as objects

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from juneau.netstack.wire.tcp import ACK, SYN
-from juneau.node.workers.daemon.kernel_object_names import unused
+from juneau.node.workers.kernel_object_names import unused
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.tap_handover import INHERITED, TapHandover
 from tests.packetplane.frames import udp

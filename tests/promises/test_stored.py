@@ -17,8 +17,8 @@ from juneau.control.ipam_audit import audit
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.cni.container_records import Records
-from juneau.services.load import own_services
-from juneau.services.members import claim_of
+from juneau.worker.load import own_services
+from juneau.worker.members import claim_of
 from tests.manifests.stored_data import by_name, lost, without_rollback_guards
 
 STORED = Path(__file__).with_name("stored")

@@ -23,8 +23,8 @@ from websockets.sync.client import connect
 
 from juneau.services import PodIdentity, caller_middleware
 from juneau.services.caller_middleware import AsgiCallerMiddleware, WsgiCallerMiddleware, with_caller
-from juneau.services.load import load_service
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.load import load_service
 from tests.docs.doc_blocks import block
 from tests.servers.caller_apps import LOOPBACK_SPACE, plain_asgi, plain_wsgi
 from tests.stand_ins.ports import reserved_port

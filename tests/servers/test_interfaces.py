@@ -9,8 +9,9 @@ from wsgiref.validate import validator
 
 import pytest
 
-from juneau.services import LoadError, load, load_service
+from juneau.services import LoadError, load_service
 from juneau.testing.services import ServiceNetwork
+from juneau.worker import load
 
 
 def like_web_py(env, start_resp):

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from juneau.services import VpcService, get_readiness, http_metrics
-from juneau.services.hosting.wsgi_output import Output
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers.wsgi_output import Output
 from tests.programs.three_applications import Aiohttp, Asgi, Wsgi
 
 each_interface = pytest.mark.parametrize("service", [Asgi, Wsgi, Aiohttp])

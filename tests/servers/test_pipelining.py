@@ -10,8 +10,8 @@ import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from juneau.services import VpcService, load_service
-from juneau.services.hosting.uvicorn_internals import connections, pipelining
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers.uvicorn_internals import connections, pipelining
 
 
 async def asgi(scope, receive, send):

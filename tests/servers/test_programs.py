@@ -17,11 +17,12 @@ import pytest
 import uvicorn
 from fastapi import FastAPI, Request
 
-from juneau.services import LoadError, VirtualService, load, load_service
+from juneau.services import LoadError, VirtualService, load_service
 from juneau.services.framework import CannotRun
-from juneau.services.members import claim_of
 from juneau.testing.fuzz import replay
 from juneau.testing.services import ServiceDefect, ServiceNetwork
+from juneau.worker import load
+from juneau.worker.members import claim_of
 from tests.servers import plain_servers
 from tests.servers.server_table import HERE, get, reference
 

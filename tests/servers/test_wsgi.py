@@ -17,15 +17,15 @@ from hypothesis import event, example, given, settings
 from hypothesis import strategies as st
 
 from juneau.services import load_service
-from juneau.services.hosting import vpc_threads, wsgi
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers import vpc_threads, wsgi
 from tests.servers.server_table import HERE
 from tests.stand_ins.ports import is_bound, unused_ports
 from tests.timing.waiting import wait_until
 
 OURS = """
 import asyncio, logging, sys, wsgi_probe
-from juneau.services.hosting import apps, loop
+from juneau.worker.servers import apps, loop
 logging.disable()
 bind = loop.ServiceLoop.create_server
 loop.ServiceLoop.create_server = lambda self, factory, host, **more: bind(self, factory, "127.0.0.1", **more)

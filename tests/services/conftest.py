@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from juneau.services.hosting.loop import ServiceLoop
+from juneau.worker.servers.loop import ServiceLoop
 from tests.timing.steady_loops import SteadyAsyncio, SteadyUvloop
 
 

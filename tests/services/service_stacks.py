@@ -14,7 +14,7 @@ from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, TxPacket, parse_ip
 from juneau.services import Registry, VirtualService
 from juneau.services.metrics import Labels
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker.host.service_manager import ServiceManager
 from tests.services.service_fakes import FakeMaps, subnet, view
 from tests.timing.steady_loops import micros_of
 

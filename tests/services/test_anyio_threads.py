@@ -12,8 +12,8 @@ from juneau.testing.services import ServiceNetwork
 
 PROGRAM = """
 import asyncio, sys, threading
-from juneau.services.hosting.open_servers import OpenServers
-from juneau.services.hosting.process import prepare
+from juneau.worker.servers.open_servers import OpenServers
+from juneau.worker.servers.process import prepare
 
 if sys.argv[1] == "before":
     import anyio._backends._asyncio

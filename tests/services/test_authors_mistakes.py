@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from juneau.services import LoadError, ServiceError, load_service
-from juneau.services.load import load_services, own_services
-from juneau.services.runtime.service_checks import check
+from juneau.worker.host.service_checks import check
+from juneau.worker.load import load_services, own_services
 from tests.docs.doc_blocks import ROOT
 
 WITH_TYPOS = """

@@ -6,8 +6,8 @@ from contextlib import closing, suppress
 from types import SimpleNamespace
 
 from juneau.services import VirtualService
-from juneau.services.hosting.routing import Clients, Upstreams
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers.routing import Clients, Upstreams
 
 ADDRESS = "10.80.0.3", 9000
 MIB = 1 << 20

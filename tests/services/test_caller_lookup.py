@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from juneau.model.caller_addresses import MAX_AGE_S, RECENT_S, REUSE_DELAY_S, Call
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers.sandboxed.recent_calls import RecentCalls
 from juneau.services.built_in.caller_lookup import answers, http
 from juneau.services.built_in.caller_lookup.answers import PER_BACKEND, PER_CALLING_VPC, Quota
+from juneau.worker.process.recent_calls import RecentCalls
 
 ADDRESS = IPv4Address("240.1.24.9")
 RED = Vpc("red", 2, uid="key-of-red", caller_range=IPv4Network("240.1.16.0/20"))

@@ -15,11 +15,11 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from juneau.services.hosting import complete_uvloop
-from juneau.services.hosting.complete_uvloop import CompleteUvloop
-from juneau.services.hosting.loop import new_loop
-from juneau.services.hosting.process import prepare
 from juneau.sockets.udp import PortTransport
+from juneau.worker.servers import complete_uvloop
+from juneau.worker.servers.complete_uvloop import CompleteUvloop
+from juneau.worker.servers.loop import new_loop
+from juneau.worker.servers.process import prepare
 from tests.stand_ins.self_signed import certificate
 
 DATA = os.urandom(3_000_000)

@@ -8,8 +8,8 @@ import pytest
 
 from juneau.base import forced_collections
 from juneau.services import VpcService
-from juneau.services.hosting.vpc_threads import Threads
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers.vpc_threads import Threads
 
 
 class Idle(VpcService):

@@ -9,8 +9,8 @@ import sys
 import pytest
 
 from juneau.services import import_watch
-from juneau.services.load import resolve
 from juneau.testing.network import Network
+from juneau.worker.load import resolve
 
 pytestmark = pytest.mark.slow
 

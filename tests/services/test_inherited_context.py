@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from juneau.services.runtime.inherited_context import context_for_vpcs
+from juneau.worker.host.inherited_context import context_for_vpcs
 
 VARIABLE = ContextVar("report")
 

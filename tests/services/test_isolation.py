@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from juneau.base import inherited_sites, package_env
-from juneau.node.workers.daemon.worker_state import version_of
+from juneau.node.workers.worker_state import version_of
 from juneau.services import LoadError, isolation
-from juneau.services.load import ServiceReference, load_package, load_services, own_services, packages
+from juneau.worker.load import ServiceReference, load_package, load_services, own_services, packages
 
 SERVICE = """
 import os

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from juneau.services.hosting.loop import new_loop
+from juneau.worker.servers.loop import new_loop
 from tests.stand_ins.self_signed import certificate
 
 DATA = os.urandom(100_000)

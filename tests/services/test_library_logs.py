@@ -29,7 +29,7 @@ WORKER = """
 import sys
 from juneau.base import log_levels
 from juneau.services import load
-from juneau.services.hosting import own_log
+from juneau.worker.servers import own_log
 
 log_levels.configure("%(name)s")
 own_log.separate("juneau")

@@ -8,8 +8,9 @@ from ipaddress import IPv4Address
 import pytest
 
 from juneau.model.addressing import PodFile
-from juneau.services import VirtualService, VpcService, members
+from juneau.services import VirtualService, VpcService
 from juneau.testing.services import ServiceNetwork
+from juneau.worker import members
 from tests.docs.doc_blocks import ROOT
 
 LISTED = set(

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from juneau.lab.log_reader import of_worker
-from juneau.node.workers.daemon.child_process import with_name
-from juneau.services import load
+from juneau.node.workers.child_process import with_name
+from juneau.worker import load
 
 PACKAGE = """
 import logging.config, sys
@@ -70,7 +70,7 @@ def test_locally_juneau_logs_beside_the_package(tmp_path):
 def test_the_first_basic_config_of_a_package_sets_the_level_of_its_libraries(arguments, logged):
     program = f"""
 import logging
-from juneau.services.hosting import own_log
+from juneau.worker.servers import own_log
 logging.basicConfig(level="INFO", format="%(name)s")
 own_log.separate("juneau")
 

@@ -13,10 +13,10 @@ from unittest.mock import Mock
 import pytest
 
 from juneau.services import load_service
-from juneau.services.hosting.loop import new_loop
-from juneau.services.hosting.open_servers import OpenServers
-from juneau.services.hosting.task_exits import contain_exits
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers.loop import new_loop
+from juneau.worker.servers.open_servers import OpenServers
+from juneau.worker.servers.task_exits import contain_exits
 
 
 async def lines(reader):

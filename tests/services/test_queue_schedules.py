@@ -16,9 +16,9 @@ from juneau.services.built_in.dns.settings import ResolverSettings, Upstream
 from juneau.services.built_in.dns.upstream_cache import UpstreamConfig
 from juneau.services.built_in.syslog import forwarder as syslog_forwarder
 from juneau.services.built_in.syslog.settings import SyslogSettings
-from juneau.services.hosting import vpc_threads
 from juneau.services.udp_handler_task_queue import Job, JobQueue, JobTimeout
 from juneau.testing.network import Network
+from juneau.worker.servers import vpc_threads
 from tests.timing.waiting import until
 
 iterations = st.integers(0, 3)

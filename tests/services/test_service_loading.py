@@ -8,9 +8,9 @@ import pytest
 
 from juneau.services import LoadError, VirtualService, load_service
 from juneau.services.built_in.dns.service import DnsService
-from juneau.services.load import load_services
-from juneau.services.members import id_of
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.load import load_services
+from juneau.worker.members import id_of
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -8,9 +8,9 @@ import pytest
 
 from juneau.services import load_service
 from juneau.services.framework import FunctionService
-from juneau.services.hosting import node_udp_sockets
-from juneau.services.hosting.node_udp_sockets import LINGER_S, NodeSocket, NodeSockets
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers import node_udp_sockets
+from juneau.worker.servers.node_udp_sockets import LINGER_S, NodeSocket, NodeSockets
 
 OWN, SERVER = 5300, 7
 

@@ -5,9 +5,9 @@ import socketserver
 
 import pytest
 
-from juneau.services.hosting.open_servers import OpenServers
-from juneau.services.hosting.process import prepare
-from juneau.services.load import LoadError, service_of
+from juneau.worker.load import LoadError, service_of
+from juneau.worker.servers.open_servers import OpenServers
+from juneau.worker.servers.process import prepare
 
 
 @pytest.mark.parametrize("kind", [socketserver.ThreadingTCPServer, socketserver.UDPServer])

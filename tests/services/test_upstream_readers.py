@@ -18,8 +18,8 @@ import pytest
 
 from juneau.netstack.aio.shared_loop import SharedLoop
 from juneau.netstack.aio.streams import use_own_reader
-from juneau.services.hosting.loop import new_loop
-from juneau.services.hosting.open_servers import OpenServers
+from juneau.worker.servers.loop import new_loop
+from juneau.worker.servers.open_servers import OpenServers
 from tests.stand_ins.self_signed import certificate
 
 LINES = b"".join(b"row %011d\n" % number for number in range(5_000))

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 import uvicorn
 
-from juneau.services.hosting import uvicorn_internals
-from juneau.services.hosting.uvicorn_internals.check import PROTECTIONS
-from juneau.services.hosting.uvicorn_internals.protections import H11_PROTOCOL, Protection
+from juneau.worker.servers import uvicorn_internals
+from juneau.worker.servers.uvicorn_internals.check import PROTECTIONS
+from juneau.worker.servers.uvicorn_internals.protections import H11_PROTOCOL, Protection
 from tests.docs.doc_blocks import ROOT
 from tests.lab.labcli import LabCli, pod
 

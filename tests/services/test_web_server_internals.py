@@ -1,4 +1,4 @@
-"""The installed uvicorn and aiohttp have the private parts that `juneau.services.hosting` uses."""
+"""The installed uvicorn and aiohttp have the private parts that `juneau.worker.servers` uses."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -7,12 +7,12 @@ import pytest
 import uvicorn
 from aiohttp import web
 
-from juneau.services.hosting import web_servers
-from juneau.services.hosting.uvicorn_internals import connections
-from juneau.services.hosting.uvicorn_internals.server import ignore_signals
+from juneau.worker.servers import web_servers
+from juneau.worker.servers.uvicorn_internals import connections
+from juneau.worker.servers.uvicorn_internals.server import ignore_signals
 from tests.timing.waiting import until
 
-ADAPT = f"adapt juneau/services/hosting/uvicorn_internals to uvicorn {uvicorn.__version__}"
+ADAPT = f"adapt juneau/worker/servers/uvicorn_internals to uvicorn {uvicorn.__version__}"
 
 
 class App:
@@ -70,6 +70,6 @@ async def test_aiohttp_shows_its_application():
     runner = web.AppRunner(app := web.Application())
     await runner.setup()
     assert web_servers.aiohttp_app_of(runner.server) is app, (
-        "adapt juneau/services/hosting/web_servers.py to aiohttp"
+        "adapt juneau/worker/servers/web_servers.py to aiohttp"
     )
     await runner.cleanup()

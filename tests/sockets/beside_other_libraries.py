@@ -129,9 +129,9 @@ def tunnel(on_entry):
 
 
 def worker(on_entry):
-    from juneau.services.hosting import native_servers
-    from juneau.services.hosting.open_servers import OpenServers
-    from juneau.services.hosting.process import prepare
+    from juneau.worker.servers import native_servers
+    from juneau.worker.servers.open_servers import OpenServers
+    from juneau.worker.servers.process import prepare
 
     class AllArePods(OpenServers):
         def route(self, host, **options):
@@ -200,9 +200,9 @@ if __name__ == "__main__":
     switches_of(sys.argv[1])  # imports the library only once
     in_forks("before the import", sys.argv[1])
 
-    import juneau.services.hosting.native_servers
     import juneau.testing.network
     import juneau.tunnel  # noqa: F401
+    import juneau.worker.servers.native_servers
 
     for when in ("before", "during", "ends during"):
         in_forks(when, sys.argv[1])

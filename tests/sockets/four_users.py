@@ -73,9 +73,9 @@ def tunnel():
 def service():
     """First with the patches of a worker, then in the test kit."""
     from juneau.services.framework import FunctionService
-    from juneau.services.hosting.open_servers import OpenServers
-    from juneau.services.hosting.process import prepare
     from juneau.testing.services import ServiceNetwork
+    from juneau.worker.servers.open_servers import OpenServers
+    from juneau.worker.servers.process import prepare
 
     async def as_in_worker():
         with prepare(None), OpenServers(None).entered(), socket.socket() as sock:

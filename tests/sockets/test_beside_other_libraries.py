@@ -15,10 +15,10 @@ import gevent.resolver.thread
 import pytest
 
 from juneau.netstack.aio import open_stack
-from juneau.services.hosting.open_servers import OpenServers
-from juneau.services.hosting.process import prepare
 from juneau.tunnel import Resolver, through
 from juneau.tunnel.scope import tunnel_scope
+from juneau.worker.servers.open_servers import OpenServers
+from juneau.worker.servers.process import prepare
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ import struct
 
 import pytest
 
-from juneau.services.hosting.open_servers import OpenServers
-from juneau.services.hosting.process import prepare
 from juneau.sockets import scoped_socket
+from juneau.worker.servers.open_servers import OpenServers
+from juneau.worker.servers.process import prepare
 from tests.sockets.accepted_socket import run, says_hello
 
 HUGE = bytes(8 << 20)

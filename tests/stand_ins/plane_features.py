@@ -17,7 +17,7 @@ from juneau.model.index import Named
 from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.runtime.registry import Registry
+from juneau.worker.host.registry import Registry
 
 
 class _Registry(Registry):

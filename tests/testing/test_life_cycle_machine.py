@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from juneau.netstack.types import format_ip
-from juneau.node.workers.daemon.service_starts import ServedPort, ServiceStarts
+from juneau.node.workers.service_starts import ServedPort, ServiceStarts
 from juneau.services import VirtualService, VpcService, load_service, shared
-from juneau.services.runtime import resource_cleanup
 from juneau.sockets.scope import current
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.host import resource_cleanup
 
 pytestmark = pytest.mark.slow
 

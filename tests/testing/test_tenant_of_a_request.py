@@ -12,8 +12,8 @@ from uvicorn.config import LOGGING_CONFIG
 from uvicorn.logging import AccessFormatter
 
 from juneau.services import VirtualService, VpcService, get_readiness, load_service, pod_of
-from juneau.services.hosting import vpc_in_log
 from juneau.testing.services import ServiceNetwork
+from juneau.worker.servers import vpc_in_log
 
 
 def answer(request, state):

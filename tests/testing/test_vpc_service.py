@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from juneau.netstack.types import Misuse
-from juneau.node.workers.settings import why_one_worker
 from juneau.services import VirtualService, VpcService
+from juneau.supervision.settings import why_one_worker
 from juneau.testing.services import ServiceNetwork
 from tests.harness.example_counts import scaled
 

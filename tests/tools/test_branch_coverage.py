@@ -13,7 +13,7 @@ def file(statements: int, lines: int, branches: int, taken: int) -> dict[str, ob
 def test_files_add_up_to_their_package():
     files = {
         "juneau/node/node.py": file(30, 30, 6, 3),
-        "juneau/node/workers/daemon/address_assignments.py": file(10, 0, 2, 0),
+        "juneau/node/workers/address_assignments.py": file(10, 0, 2, 0),
         "juneau/libc.py": file(10, 10, 0, 0),
     }
     assert [line.replace(" %", "").split() for line in table(files)[1:]] == [

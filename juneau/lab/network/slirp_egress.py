@@ -35,7 +35,7 @@ from juneau.lab.kube.pod_service_emulation import LabAdmission
 from juneau.lab.state import LabError
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.nftables import Chain, Rules, Table
-from juneau.node.workers.daemon import egress_rules
+from juneau.node.workers import egress_rules
 
 log = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from typing import Any, Final, TypeAlias
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.bandwidth_limits import bandwidth_of
 from juneau.control.api.graph.object_index import Objects
+from juneau.model import change_impact
 from juneau.model.bandwidth import UNLIMITED, Bandwidth
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.model.index import Index
-from juneau.node import change_impact
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import Nic

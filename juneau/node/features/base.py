@@ -26,7 +26,7 @@ from juneau.packetplane.maps.map_entries import MapEntry
 if TYPE_CHECKING:  # commands that only build a view start faster without these imports
     from juneau.node.networking.rule_keeper import RuleKeeper
     from juneau.packetplane.plane import PacketPlane
-    from juneau.services.runtime.registry import Registry
+    from juneau.worker.host.registry import Registry
 
 _K = TypeVar("_K", bound=Hashable)
 _V = TypeVar("_V")

@@ -28,9 +28,9 @@ from operator import attrgetter
 from typing import Any, Final
 
 from juneau.base.asyncio_helpers import postponed
+from juneau.model import change_impact
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
-from juneau.node import change_impact
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES
@@ -44,7 +44,7 @@ from juneau.packetplane.maps.entry_ownership import BATCH, MapFull
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
 from juneau.packetplane.maps.reconciler import UNCHANGED
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.runtime.registry import Registry
+from juneau.worker.host.registry import Registry
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,8 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 
 from juneau.control.api.resources import Key
-from juneau.model import caller_addresses
+from juneau.model import caller_addresses, change_impact
 from juneau.model.cluster import ClusterView, Subnet, Vpc
-from juneau.node import change_impact
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import Cause, Reason
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, domain_name_rules_of
+from juneau.model import change_impact
 from juneau.model.cluster import (
     DEFAULT_SUBNET,
     DEFAULT_VPC,
@@ -31,7 +32,6 @@ from juneau.model.netpol.cluster_rule_table import Labels, PodRules, RuleTable, 
 from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import make_dns_server_pod
 from juneau.model.policy import is_api_server, subnet_of
-from juneau.node import change_impact
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.network_policies import Peer, Policies
 from juneau.node.features.tracked_lookup import Lookup

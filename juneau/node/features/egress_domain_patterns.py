@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeAlias
 
+from juneau.model import change_impact
 from juneau.model.cluster import ClusterView
 from juneau.model.name_grants import (
     EVERY_VPC,
@@ -19,7 +20,6 @@ from juneau.model.name_grants import (
     pattern_check,
     pattern_id,
 )
-from juneau.node import change_impact
 from juneau.node.features.base import Feature
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane.bpf import abi, abi_name_grants

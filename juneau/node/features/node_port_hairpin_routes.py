@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 from typing import Final
 
+from juneau.model import change_impact
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable
 from juneau.model.index import Groups
-from juneau.node import change_impact
 from juneau.node.features.base import Feature
 from juneau.node.features.causes.explain_route_lookup import longest
 from juneau.node.features.node_ports import (

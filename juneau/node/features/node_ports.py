@@ -17,11 +17,10 @@ from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import policy
+from juneau.model import change_impact, policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, Service, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Named
-from juneau.node import change_impact
 from juneau.node.features import cluster_ips, nat_flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind

@@ -11,6 +11,7 @@ from typing import Final
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
+from juneau.model import change_impact
 from juneau.model.cluster import (
     ClusterView,
     Machine,
@@ -19,7 +20,6 @@ from juneau.model.cluster import (
     Subnet,
 )
 from juneau.model.ids import Mac
-from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.explain_service_failure import key_of

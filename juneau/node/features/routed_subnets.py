@@ -15,10 +15,10 @@ from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Key
 from juneau.control.api.resources.vpc import ROUTED
+from juneau.model import change_impact
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Groups
-from juneau.node import change_impact
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket

@@ -12,6 +12,7 @@ from juneau.control.api.admission.tenancy import check_service_access
 from juneau.control.api.conversion.vpcs_and_services import service_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
+from juneau.model import change_impact
 from juneau.model.cluster import (
     DEFAULT_VPC,
     ClusterView,
@@ -23,7 +24,6 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import Protocol
 from juneau.model.policy import ANY_CONSUMER, may_call, uses_caller_addresses
-from juneau.node import change_impact
 from juneau.node.features.backends import backend_pods, ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason

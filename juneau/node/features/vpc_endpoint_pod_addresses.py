@@ -12,9 +12,9 @@ from ipaddress import IPv4Address
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
+from juneau.model import change_impact
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, VpcEndpoint
 from juneau.model.ids import DEFAULT_VPC_ID
-from juneau.node import change_impact
 from juneau.node.features.backends import PodAddresses, backend_pods, ports_in_steps
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.tracked_lookup import Lookup

@@ -10,6 +10,7 @@ from juneau.control.api import resources as res
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
+from juneau.model import change_impact
 from juneau.model.cluster import (
     ClusterView,
     ReservedNames,
@@ -18,7 +19,6 @@ from juneau.model.cluster import (
     Vpc,
     VpcEndpoint,
 )
-from juneau.node import change_impact
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.explain_service_failure import denied, not_accepted

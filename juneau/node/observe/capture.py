@@ -21,7 +21,7 @@ from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Direction, Observer
 from juneau.netstack.types import Buffer, Micros, Path
 from juneau.netstack.wire.pcapng import LINKTYPE_ETHERNET, LINKTYPE_RAW
-from juneau.node.workers.daemon.channel_to_worker import CaptureSink
+from juneau.node.workers.channel_to_worker import CaptureSink
 
 if TYPE_CHECKING:
     from juneau.netstack.aio import AsyncStack

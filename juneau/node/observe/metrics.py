@@ -20,10 +20,10 @@ from juneau.node.node import Node
 from juneau.node.observe import package_metrics_text, service_and_failure_stats, vpc_endpoint_traffic
 from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
-from juneau.node.workers.package_metrics import escaped
 from juneau.services import http_metrics
 from juneau.services.metrics import Family, Histogram
-from juneau.services.runtime.status_report import NOT_READY
+from juneau.worker.host.status_report import NOT_READY
+from juneau.worker_protocol.package_metrics import escaped
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 

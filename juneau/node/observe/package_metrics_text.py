@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from prometheus_client.utils import floatToGoString
 
 from juneau.base.time_slices import paced
-from juneau.node.workers.package_metrics import PackageFamily
+from juneau.worker_protocol.package_metrics import PackageFamily
 
 
 async def written(families: Sequence[PackageFamily]) -> bytes:

@@ -16,14 +16,15 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from juneau.base.time_slices import paced
 from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
-from juneau.node.observe import connections, denials
+from juneau.node.observe import denials
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
-from juneau.node.workers.cpu_aware_timeouts import cpu_seconds
 from juneau.services import http_metrics
 from juneau.services.metrics import Labels
-from juneau.services.runtime.status_report import NOT_READY, Status
+from juneau.supervision.cpu_aware_timeouts import cpu_seconds
+from juneau.worker.host.status_report import NOT_READY, Status
+from juneau.worker.process import connections
 
 Row: TypeAlias = dict[str, Any]
 

@@ -237,7 +237,7 @@ def _nft() -> Check:
     )
     from juneau.node.networking.netns import in_new_thread
     from juneau.node.sync import ingress_guard
-    from juneau.node.workers.daemon import egress_rules
+    from juneau.node.workers import egress_rules
     from juneau.packetplane import PlaneError, PlaneSettings
 
     def write() -> None:

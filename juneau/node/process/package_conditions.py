@@ -19,8 +19,8 @@ from juneau.control.api.resources.core import PACKAGE_CONDITION
 from juneau.control.store import paths
 from juneau.control.store.api_requests import Connection, timestamp
 from juneau.control.store.interface import StoreError
-from juneau.node.workers.daemon.worker_state import WorkerState
-from juneau.node.workers.settings import ServiceOptions, normalized
+from juneau.node.workers.worker_state import WorkerState
+from juneau.supervision.settings import ServiceOptions, normalized
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from juneau.control.api.resources import Key
 from juneau.node.networking import host_link, nftables
 from juneau.node.networking.rule_keeper import Check, KeptRules
 from juneau.node.node import Node
-from juneau.node.workers.daemon import egress_rules
+from juneau.node.workers import egress_rules
 from juneau.packetplane import PlaneError, PlaneSettings, tc_filters
 
 log = logging.getLogger(__name__)

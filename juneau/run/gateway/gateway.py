@@ -33,12 +33,13 @@ from juneau.run.gateway.tls import TlsServer
 from juneau.run.gateway.uploads import Uploads
 from juneau.run.keys import TLS_PORT
 from juneau.run.keys.base_urls import BaseUrls
-from juneau.services import Registry, ServiceError, library_logs, members
-from juneau.services.hosting.process import prepare
-from juneau.services.hosting.task_exits import contain_exits
+from juneau.services import Registry, ServiceError
 from juneau.services.references import ServiceReference
-from juneau.services.runtime import standalone
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker import library_logs, members
+from juneau.worker.host import standalone
+from juneau.worker.host.service_manager import ServiceManager
+from juneau.worker.servers.process import prepare
+from juneau.worker.servers.task_exits import contain_exits
 
 if TYPE_CHECKING:
     from juneau.run.gateway.trust import Trust

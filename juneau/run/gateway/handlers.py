@@ -15,8 +15,8 @@ from juneau.run import CIDR, COMMAND, CONNECTIONS, RunError, Served
 from juneau.run.gateway.tls import TlsServer
 from juneau.services import VirtualService
 from juneau.services.framework import HANDLER_OFFSET
-from juneau.services.hosting.apps import interface_of, required_arguments
-from juneau.services.load import is_program, resolve, service_of
+from juneau.worker.load import is_program, resolve, service_of
+from juneau.worker.servers.apps import interface_of, required_arguments
 
 
 def addresses_of(served: Sequence[Served], key_hosts: Sequence[str] = ()) -> dict[str, IPv4Address]:

@@ -28,7 +28,6 @@ from typing import Any, TypedDict, Unpack
 import hypothesis
 from hypothesis.strategies import SearchStrategy
 
-from juneau.services.load import ServiceReference
 from juneau.testing.conversation import Conversation
 from juneau.testing.fuzz.async_rules.machine import NetworkMachine, initialize, invariant, rule
 from juneau.testing.fuzz.checks import CHECKS
@@ -65,6 +64,7 @@ from juneau.testing.fuzz.target import (
     real_address,
 )
 from juneau.testing.strategies import Pause, Receive, Reconnect, Send, Shutdown, StartTls, Step
+from juneau.worker.load import ServiceReference
 
 __all__ = [
     "CHECKS",

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from juneau.services import ServiceError, VirtualService, secret_files
-from juneau.services.setting_flags import vpc_settings
+from juneau.worker.setting_flags import vpc_settings
 
 
 @dataclass(frozen=True)

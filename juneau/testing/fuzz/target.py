@@ -21,12 +21,8 @@ from juneau.base.attribute_patch import AttributePatch
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.limits import KIB, Limits
 from juneau.netstack.types import Link, Misuse, format_ip
-from juneau.services import VirtualService, members, secret_files
+from juneau.services import VirtualService, secret_files
 from juneau.services.framework import STATE_VARIABLE, FunctionService
-from juneau.services.hosting.apps import AppService, interface_of, may_return, required_arguments, serve_app
-from juneau.services.hosting.process import prepare
-from juneau.services.load import LoadError, is_program, resolve, service_of
-from juneau.services.setting_flags import vpc_settings
 from juneau.testing.conversation import Conversation
 from juneau.testing.fuzz.report import Report
 from juneau.testing.fuzz.service_inputs import ServiceInputs
@@ -38,6 +34,11 @@ from juneau.testing.network.scheduler.host_crash_cleanup import discard_loop
 from juneau.testing.network.scheduler.loop import running_boot
 from juneau.testing.services import ServiceNetwork
 from juneau.testing.wire import Impairment
+from juneau.worker import members
+from juneau.worker.load import LoadError, is_program, resolve, service_of
+from juneau.worker.servers.apps import AppService, interface_of, may_return, required_arguments, serve_app
+from juneau.worker.servers.process import prepare
+from juneau.worker.setting_flags import vpc_settings
 
 START_S: Final = 120.0
 """The approximate virtual seconds within which a server must listen, or else the fuzzer raises FuzzError."""

@@ -27,21 +27,9 @@ from juneau.model.link_local_service_addresses import parse_addresses
 from juneau.model.pod_identity import PodIdentity
 from juneau.netstack.aio import AsyncStack
 from juneau.netstack.types import Link, Micros, Misuse
-from juneau.services import ServiceError, members, readiness, secret_files
+from juneau.services import ServiceError, readiness, secret_files
 from juneau.services.framework import CannotRun
-from juneau.services.hosting.apps import ProgramService
-from juneau.services.hosting.loop import ServiceLoop
-from juneau.services.hosting.process import prepare
-from juneau.services.hosting.task_exits import watch_if_of_start
 from juneau.services.metrics import Metrics
-from juneau.services.runtime import (
-    binding_table,
-    life_cycle,
-    port_table,
-    service_checks,
-    service_manager,
-    standalone,
-)
 from juneau.sockets import scoped_socket
 from juneau.testing.handler_checks import OUTLIVED_S, ServiceDefect, defect
 from juneau.testing.network import Host, Network
@@ -54,6 +42,19 @@ from juneau.testing.services import state_variable
 from juneau.testing.services.node import Cluster, Node, PodPath, new_worker
 from juneau.testing.services.secret_directory import SecretDirectory
 from juneau.testing.services.sources import ServiceSource
+from juneau.worker import members
+from juneau.worker.host import (
+    binding_table,
+    life_cycle,
+    port_table,
+    service_checks,
+    service_manager,
+    standalone,
+)
+from juneau.worker.servers.apps import ProgramService
+from juneau.worker.servers.loop import ServiceLoop
+from juneau.worker.servers.process import prepare
+from juneau.worker.servers.task_exits import watch_if_of_start
 
 CIDR: Final = "10.80.0.0/24"
 """The address range of a VPC's only Subnet, unless `ServiceNetwork.vpc` is given others."""

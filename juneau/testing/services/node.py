@@ -20,14 +20,14 @@ from juneau.netstack.types import AnyIp, Misuse, TxPacket, as_ip, format_ip
 from juneau.services import Readiness, Registry, VirtualService, readiness
 from juneau.services.awaitables import awaitable_of
 from juneau.services.metrics import Metrics
-from juneau.services.runtime import standalone
-from juneau.services.runtime.registry import Binding
-from juneau.services.runtime.service_manager import ServiceManager
 from juneau.services.tcp_handler_runner import StreamHandler
 from juneau.testing.handler_checks import watch
 from juneau.testing.network import Host
 from juneau.testing.network.hosts.host import REAP_ROUNDS
 from juneau.testing.services.sources import ServiceSource
+from juneau.worker.host import standalone
+from juneau.worker.host.registry import Binding
+from juneau.worker.host.service_manager import ServiceManager
 
 _BYTES_PER_TURN: Final = 32 * 1024
 """Virtual time stands still while code runs. So a VPC's turn ends when it has read this much from Pods."""

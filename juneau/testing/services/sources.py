@@ -21,8 +21,8 @@ from juneau.services import (
     load_service,
     readiness,
 )
-from juneau.services.hosting import apps
-from juneau.services.load import is_program
+from juneau.worker.load import is_program
+from juneau.worker.servers import apps
 
 
 class ServiceSource:

@@ -35,11 +35,11 @@ if FAULT == "slow imports" and "--take-over" in sys.orig_argv:
             signal.raise_signal(signal.SIGSTOP)
 
     sys.addaudithook(stop_at_the_first)
-if FAULT == "worker" and "juneau.node.workers.sandboxed.process" in sys.orig_argv:
+if FAULT == "worker" and "juneau.worker.process.process" in sys.orig_argv:
     os._exit(9)
-if FAULT == "slow worker" and "juneau.node.workers.sandboxed.process" in sys.orig_argv:
+if FAULT == "slow worker" and "juneau.worker.process.process" in sys.orig_argv:
     signal.pause()
-if FAULT == "slow start" and "juneau.node.workers.sandboxed.process" in sys.orig_argv:
+if FAULT == "slow start" and "juneau.worker.process.process" in sys.orig_argv:
     import asyncio
 
     from juneau.services import VirtualService
@@ -52,7 +52,7 @@ if FAULT == "slow start" and "juneau.node.workers.sandboxed.process" in sys.orig
         await told.wait()
 
     VirtualService.start = start
-if FAULT == "resolver" and "juneau.node.workers.sandboxed.built_in_process" in sys.orig_argv:
+if FAULT == "resolver" and "juneau.worker.process.built_in_process" in sys.orig_argv:
     from juneau.services.built_in.dns.service import DnsService
 
     DnsService.handle_udp = lambda self, request, _: request.payload[:2] + b"\x81\x82" + request.payload[4:]

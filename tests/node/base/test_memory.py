@@ -22,8 +22,8 @@ from juneau.base.python_gc_tuning import (
     ClosedConnections,
     rare_collections,
 )
-from juneau.node.workers.memory_limit import POOL_SIZES
 from juneau.packetplane import tc_filters
+from juneau.supervision.memory_limit import POOL_SIZES
 from tests.node.node_fakes import Three, node_of, view_of
 from tests.timing.waiting import until
 
@@ -222,7 +222,7 @@ def test_a_large_buffer_is_reused_also_after_the_heap_was_trimmed():
 THREADS = """
 import threading
 from juneau.base.python_gc_tuning import rare_collections
-from juneau.node.workers.memory_limit import MemoryLimit
+from juneau.supervision.memory_limit import MemoryLimit
 def work():
     try:
         [bytes(1_000_000) for _ in range(5)]

@@ -27,9 +27,9 @@ from juneau.packetplane import (
 )
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.runtime.desired_bindings import desired_bindings
-from juneau.services.runtime.vip_table import BindError
 from juneau.testing import packets
+from juneau.worker.host.desired_bindings import desired_bindings
+from juneau.worker.host.vip_table import BindError
 from tests.node.node_fakes import (
     GATEWAY,
     SERVICE,

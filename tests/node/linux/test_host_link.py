@@ -18,7 +18,7 @@ from juneau.node.networking.host_network import HostNetwork
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.process import doctor
-from juneau.node.workers.daemon import egress_rules
+from juneau.node.workers import egress_rules
 from juneau.packetplane import PlaneError, PlaneSettings
 from tests.node.linux.host_link_topology import (
     LINK,

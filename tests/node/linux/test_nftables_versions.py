@@ -24,7 +24,7 @@ from juneau.node.networking import (
     underlay_firewall,
 )
 from juneau.node.networking.netns import run_inside
-from juneau.node.workers.daemon import egress_rules
+from juneau.node.workers import egress_rules
 from juneau.packetplane import PlaneError
 
 pytestmark = pytest.mark.root

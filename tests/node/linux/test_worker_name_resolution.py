@@ -10,8 +10,8 @@ import pytest
 from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 
 from juneau.node.networking.netns import run_inside
-from juneau.node.workers.daemon import egress_rules
-from juneau.node.workers.nameservers import ClusterDns, with_cluster_dns
+from juneau.node.workers import egress_rules
+from juneau.supervision.nameservers import ClusterDns, with_cluster_dns
 from tests.node.linux.host_link_topology import NODE, SERVER
 from tests.node.linux.host_link_topology import world as world
 

@@ -12,7 +12,7 @@ from juneau.node.networking import egress_address_rules, nat_gateway_rules, prob
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.sync import ingress_guard
 from juneau.packetplane.bpf.abi import PlaneCounter
-from juneau.services.load import own_services
+from juneau.worker.load import own_services
 
 ROOT = Path(__file__).parents[3] / "juneau"
 STACK_USE = re.compile(r'(?:drop|add|values|reason =|return)[\[(]?\s*f?"((?:ip|icmp|udp|tcp)\.[\w.]+)')

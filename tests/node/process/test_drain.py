@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 
 from juneau.node.process.handover import Handovers, drain
-from juneau.node.workers.daemon.channel_to_worker import NoAnswer
-from juneau.node.workers.daemon.worker_lifecycle import Worker
+from juneau.node.workers.channel_to_worker import NoAnswer
+from juneau.node.workers.worker_lifecycle import Worker
 from juneau.testing.network import Network
 
 
@@ -122,7 +122,7 @@ def test_the_drain_of_a_replaced_worker(
         await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, drain_s)._drain(process)
         process.stop.assert_awaited_once()
 
-    monkeypatch.setattr("juneau.node.workers.daemon.worker_diagnostics.version_of", str)
+    monkeypatch.setattr("juneau.node.workers.worker_diagnostics.version_of", str)
     caplog.set_level(logging.INFO)
     assert virtual_seconds_of(replace) == expected_s
     assert logged in caplog.text
@@ -151,7 +151,7 @@ def test_a_finished_connection_holds_no_drain_open(who, rows, waits, logged, cap
             process = Mock(channel=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
             await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, 0)._drain(process)
 
-    monkeypatch.setattr("juneau.node.workers.daemon.worker_diagnostics.version_of", str)
+    monkeypatch.setattr("juneau.node.workers.worker_diagnostics.version_of", str)
     caplog.set_level(logging.INFO)
     assert (virtual_seconds_of(run) == 20) == waits
     assert logged in caplog.text

@@ -14,9 +14,9 @@ from juneau.node.node import Node
 from juneau.node.process import allowed_servers_reload
 from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.sync.reconciler import NodeReconciler
-from juneau.node.workers.sandboxed.view_replica import ViewReplica
 from juneau.services.built_in.dns.service import DnsService
-from juneau.services.members import claim_of
+from juneau.worker.members import claim_of
+from juneau.worker.process.view_replica import ViewReplica
 from tests.manifests.manifest_text import ours, subnet, vpc
 from tests.node.sync.reconciled_node import ControlPlane
 from tests.timing.waiting import until

@@ -6,12 +6,12 @@ from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 from juneau.model.ids import Protocol, ServiceSpec, TenantId, VirtualAddr
-from juneau.node.workers.daemon.channel_to_worker import NoAnswer
-from juneau.node.workers.daemon.service_starts import ServiceStarts
-from juneau.node.workers.daemon.worker_lifecycle import Worker
-from juneau.node.workers.messages import Sandbox, WorkerConfig
+from juneau.node.workers.channel_to_worker import NoAnswer
+from juneau.node.workers.service_starts import ServiceStarts
+from juneau.node.workers.worker_lifecycle import Worker
 from juneau.services import secret_files
-from juneau.services.load import ServicePackage
+from juneau.worker.load import ServicePackage
+from juneau.worker_protocol.messages import Sandbox, WorkerConfig
 
 SERVICE_ID = 1000
 

@@ -11,8 +11,8 @@ import pytest
 
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
-from juneau.node.workers.daemon.address_assignments import AddressAssignments
-from juneau.services.runtime.registry import AlreadyBound, BindError, Registry
+from juneau.node.workers.address_assignments import AddressAssignments
+from juneau.worker.host.registry import AlreadyBound, BindError, Registry
 
 TAP = 7
 MAC = Mac("0a:00:00:00:00:01")

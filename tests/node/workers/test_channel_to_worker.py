@@ -12,9 +12,9 @@ import pytest
 import uvloop
 
 from juneau.model.cluster import ClusterView, Vpc
-from juneau.node.workers import messages
-from juneau.node.workers.daemon.channel_to_worker import CaptureSink, NoAnswer
-from juneau.node.workers.daemon.service_process_handle import ProcessHandle
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
+from juneau.node.workers.service_process_handle import ProcessHandle
+from juneau.worker_protocol import messages
 from tests.harness.measurements import measure
 from tests.node.workers.worker_channels import channels
 

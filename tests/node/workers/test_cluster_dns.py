@@ -10,10 +10,10 @@ import typer
 from juneau.cli.third_party_service_flags import parse_cluster_dns
 from juneau.model.cluster import ClusterView, EndpointSlice, Service, SliceAddress
 from juneau.node.networking.rule_keeper import RuleKeeper
-from juneau.node.workers import nameservers
-from juneau.node.workers.daemon import workers as workers_module
-from juneau.node.workers.nameservers import ClusterDns, Texts
+from juneau.node.workers import workers as workers_module
 from juneau.packetplane import PlaneSettings
+from juneau.supervision import nameservers
+from juneau.supervision.nameservers import ClusterDns, Texts
 
 DNS = ClusterDns(IPv4Address("10.96.0.53"), "cluster.local")
 OF_NODE = "nameserver 192.0.2.1\nsearch corp.example\noptions edns0\n"

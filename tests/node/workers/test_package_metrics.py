@@ -18,12 +18,12 @@ from prometheus_client import core
 from prometheus_client.parser import text_string_to_metric_families
 
 from juneau.node.observe.package_metrics_text import written
-from juneau.node.workers import messages
-from juneau.node.workers.daemon import metrics_reader
-from juneau.node.workers.daemon.metrics_reader import MetricsReader
-from juneau.node.workers.package_metrics import SUFFIXES, Quota, checked
-from juneau.node.workers.sandboxed.metrics_collector import MetricsCollector, collect
-from juneau.node.workers.settings import Shard
+from juneau.node.workers import metrics_reader
+from juneau.node.workers.metrics_reader import MetricsReader
+from juneau.supervision.settings import Shard
+from juneau.worker.process.metrics_collector import MetricsCollector, collect
+from juneau.worker_protocol import messages
+from juneau.worker_protocol.package_metrics import SUFFIXES, Quota, checked
 from tests.node.workers.worker_channels import channels
 
 OURS = {"package": "shop", "worker": "1"}

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from juneau.model.pod_identity import PodIdentity, RevokedPod
-from juneau.node.workers.pod_identities import PodIdentities
+from juneau.worker_protocol.pod_identities import PodIdentities
 
 CLIENT = PodIdentity("shop", "client", "uid-1", "default", "node1")
 REVOKED = RevokedPod(*astuple(CLIENT))

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from juneau.model.caller_addresses import RECENT_S
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers.sandboxed.recent_calls import RecentCalls
+from juneau.worker.process.recent_calls import RecentCalls
 
 CLIENT = PodIdentity("shop", "client", "uid-1", "default", "node1")
 BACKEND = PodIdentity("platform", "web", "uid-2", "default", "node1")

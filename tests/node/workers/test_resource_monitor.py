@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from juneau.node.workers.sandboxed import resource_monitor
-from juneau.node.workers.sandboxed.resource_monitor import ResourceMonitor
-from juneau.node.workers.worker_metrics import Resource, Usage, usage_from_json
+from juneau.worker.process import resource_monitor
+from juneau.worker.process.resource_monitor import ResourceMonitor
+from juneau.worker_protocol.worker_metrics import Resource, Usage, usage_from_json
 
 ERRORS = {
     Resource.MEMORY: MemoryError(),

@@ -6,12 +6,12 @@ from unittest.mock import Mock
 import pytest
 
 from juneau.model.ids import Protocol, ServiceId
-from juneau.node.workers.daemon.service_process_handle import ProcessHandle
-from juneau.node.workers.daemon.service_starts import ServedPort, ServiceStarts
-from juneau.node.workers.sandboxed.service_runner import ServiceRunner
+from juneau.node.workers.service_process_handle import ProcessHandle
+from juneau.node.workers.service_starts import ServedPort, ServiceStarts
 from juneau.services import Registry, VirtualService
-from juneau.services.members import id_of
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker.host.service_manager import ServiceManager
+from juneau.worker.members import id_of
+from juneau.worker.process.service_runner import ServiceRunner
 from tests.services.service_fakes import FakeMaps, FakeStack, subnet, view
 
 

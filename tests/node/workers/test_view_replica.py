@@ -4,8 +4,8 @@ import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
-from juneau.node.change_impact import SUBNETS_AT_ONCE
-from juneau.node.workers.sandboxed.view_replica import ViewReplica
+from juneau.model.change_impact import SUBNETS_AT_ONCE
+from juneau.worker.process.view_replica import ViewReplica
 from tests.node.node_fakes import view_of
 from tests.timing.waiting import until
 

@@ -16,13 +16,13 @@ from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId, Vip
 from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.node import Node
-from juneau.node.workers.daemon import worker_lifecycle
-from juneau.node.workers.daemon import workers as workers_module
-from juneau.node.workers.messages import Profile, Sandbox
-from juneau.node.workers.sandboxed import sandbox
-from juneau.node.workers.settings import WorkerSettings
-from juneau.services.load import ServicePackage
-from juneau.services.runtime.registry import Registry
+from juneau.node.workers import worker_lifecycle
+from juneau.node.workers import workers as workers_module
+from juneau.supervision.settings import WorkerSettings
+from juneau.worker.host.registry import Registry
+from juneau.worker.load import ServicePackage
+from juneau.worker.process import sandbox
+from juneau.worker_protocol.messages import Profile, Sandbox
 from tests.stand_ins.null_plane import NullPlane
 
 MAC = Mac(bytes(6))

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
-from juneau.node.workers import messages
-from juneau.node.workers.daemon import channel_to_worker as channel_module
-from juneau.node.workers.daemon.channel_to_worker import CaptureSink, NoAnswer
+from juneau.node.workers import channel_to_worker as channel_module
+from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
+from juneau.worker_protocol import messages
 from tests.node.workers.worker_channels import channels
 from tests.timing.waiting import WAIT_TIMEOUT_S
 

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from juneau.node.workers.daemon.worker_lifecycle import Worker
+from juneau.node.workers.worker_lifecycle import Worker
 from juneau.testing.network import Network
 
 
@@ -21,7 +21,7 @@ from juneau.testing.network import Network
 def test_connections_are_refused_only_until_a_successor_serves(
     start_s, iterations_later, expected, monkeypatch
 ):
-    monkeypatch.setattr("juneau.node.workers.daemon.worker_diagnostics.version_of", str)
+    monkeypatch.setattr("juneau.node.workers.worker_diagnostics.version_of", str)
     assignments = Mock(specs=[])
 
     async def restart():

@@ -6,9 +6,9 @@ from collections import Counter
 from dataclasses import replace
 
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers.sandboxed.process import MOST_DEFERRED_BYTES, PodPaths
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.dispatcher import Dispatcher
+from juneau.worker.process.process import MOST_DEFERRED_BYTES, PodPaths
 from tests.node.node_fakes import view_of
 
 POD = PodIdentity("shop", "db-0", "uid-1", "db", "node")

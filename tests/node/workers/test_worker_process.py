@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from juneau.node.workers.messages import Sandbox, WorkerConfig
-from juneau.node.workers.reload import Sources
-from juneau.node.workers.sandboxed.process import WorkerProcess
 from juneau.packetplane import PlaneSettings
+from juneau.worker.process.process import WorkerProcess
+from juneau.worker.reload import Sources
+from juneau.worker_protocol.messages import Sandbox, WorkerConfig
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])

@@ -15,10 +15,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from juneau.node.workers import cpu_aware_timeouts, heartbeat, messages
-from juneau.node.workers.daemon import service_process_handle
-from juneau.node.workers.daemon.service_process_handle import Connection, ProcessHandle
-from juneau.node.workers.worker_metrics import Resource, Usage
+from juneau.node.workers import service_process_handle
+from juneau.node.workers.service_process_handle import Connection, ProcessHandle
+from juneau.supervision import cpu_aware_timeouts, heartbeat
+from juneau.worker_protocol import messages
+from juneau.worker_protocol.worker_metrics import Resource, Usage
 from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
 
 

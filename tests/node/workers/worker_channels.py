@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from juneau.node.workers.daemon.channel_to_worker import ChannelToWorker
+from juneau.node.workers.channel_to_worker import ChannelToWorker
 
 
 @asynccontextmanager

@@ -15,8 +15,8 @@ from juneau.model.ids import TenantId
 from juneau.netstack.types import Buffer, Link, Micros, Path
 from juneau.netstack.wire import vnet
 from juneau.netstack.wire.checksum import checksum
-from juneau.node.stacks import Stacks
 from juneau.packetplane.bpf.abi import REJECT_TAG, STAMP_TAG, Stamp
+from juneau.worker.process.stacks import Stacks
 from tests.packetplane.io.dispatcher_rig import ONE, OTHER, PACKET, FakeStack, Rig, feed, frame
 
 

@@ -1,7 +1,7 @@
 """A draining process shares the DNS cache and the name grants with its successor. The maps are in memory."""
 
 from bench.scale.fake_kernel import DictMap
-from juneau.node.workers.daemon.built_in_lifecycle import WRITABLE_MAPS
+from juneau.node.workers.built_in_lifecycle import WRITABLE_MAPS
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.dns_cache import DnsCache
 from juneau.packetplane.maps.name_grants import NameGrantMaps

@@ -29,7 +29,7 @@ from juneau.model.ids import Mac, Protocol, TenantId
 from juneau.model.name_grants import OpenGateway
 from juneau.services.built_in.dns.resolver import Resolver
 from juneau.services.built_in.dns.settings import DnsSettings, ResolverSettings
-from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.per_subnet_settings import SettingsReader
 
 ALPHA, BETA, BARE = TenantId(1, 100), TenantId(2, 200), TenantId(3, 300)
 SUFFIX = "svc.cluster.local."

@@ -8,9 +8,8 @@ import dns.rcode
 import pytest
 
 from bench.scale.fake_kernel import DictMap
-from juneau.model import virtual_service_settings
+from juneau.model import change_impact, virtual_service_settings
 from juneau.model.name_grants import GatewayNames, NameRule
-from juneau.node import change_impact
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.services.built_in.dns.message import parse_query

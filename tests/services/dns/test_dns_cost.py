@@ -15,8 +15,8 @@ from juneau.netstack.stack import Stack
 from juneau.netstack.types import Link, TxPacket
 from juneau.services import Registry
 from juneau.services.built_in.dns.service import DnsService
-from juneau.services.runtime.service_manager import ServiceManager
 from juneau.testing.packets import udp
+from juneau.worker.host.service_manager import ServiceManager
 from tests.services.service_fakes import FakeMaps, subnet, view
 
 CLIENTS, QUERIES = 4, 64

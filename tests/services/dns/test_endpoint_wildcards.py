@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from juneau.model import change_impact
 from juneau.model.cluster import DnsRecord, DnsZone, ReservedNames, VpcEndpoint
-from juneau.node import change_impact
 from tests.services.dns.dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed
 from tests.services.dns.upstream import reply_to, upstream
 

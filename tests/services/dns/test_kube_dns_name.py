@@ -6,8 +6,8 @@ from ipaddress import IPv4Address, IPv4Network
 import dns.rcode
 import pytest
 
+from juneau.model import change_impact
 from juneau.model.ids import TenantId
-from juneau.node import change_impact
 from tests.services.dns.dns_cluster import (
     ALPHA,
     BARE,

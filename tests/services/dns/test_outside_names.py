@@ -6,10 +6,10 @@ from ipaddress import IPv4Network
 import dns.rcode
 import pytest
 
+from juneau.model import change_impact
 from juneau.model.cluster import Route, Vpc
 from juneau.model.ids import TenantId
 from juneau.model.name_grants import GatewayNames, NameRule, OpenGateway
-from juneau.node import change_impact
 from juneau.services.built_in.dns.diagnostic_requests import Inspector
 from tests.services.dns.dns_cluster import ALPHA, routes_to, subnet
 from tests.services.dns.grants_rig import ADDRESS, RULE, WWW, any_name

@@ -20,7 +20,7 @@ from juneau.services.built_in.dns.message import Type, build_query
 from juneau.services.built_in.dns.names import encode
 from juneau.services.built_in.dns.settings import DnsSettings, Upstream, parse_upstream
 from juneau.services.built_in.dns.upstream_health import MOST_PROBED, UpstreamHealth
-from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.per_subnet_settings import SettingsReader
 from tests.services.dns.dns_cluster import ALPHA, SUFFIX, TCP, VIEW, DnsCluster, changed, service, subnet
 from tests.timing.counted_calls import counted_calls
 

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from juneau.model import change_impact
 from juneau.model.cluster import EndpointSlice, SliceAddress
 from juneau.model.name_grants import EVERY_VPC, NameRule, PolicyNames
-from juneau.node import change_impact
 from juneau.services.built_in.dns import names, scopes
 from juneau.services.built_in.dns.message import TCP_MAX, Type, build_answer, build_query, parse_query
 from tests.services.dns.dns_changes import ITEMS, NAMES, RECORD, ZONE

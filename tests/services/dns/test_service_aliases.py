@@ -6,10 +6,10 @@ from ipaddress import IPv4Address
 import dns.rcode
 import pytest
 
+from juneau.model import change_impact
 from juneau.model.cluster import DnsZone
 from juneau.model.dns_aliases import aliases_of
 from juneau.model.virtual_service_settings import InvalidSettings, read
-from juneau.node import change_impact
 from juneau.services.built_in.dns.settings import DnsSettings
 from tests.services.dns.dns_cluster import BETA, SUFFIX, VIEW, DnsCluster, changed, rows
 from tests.services.dns.upstream import reply_to, upstream

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 
 import dns.rcode
 
-from juneau.node import change_impact
+from juneau.model import change_impact
 from tests.services.dns.dns_cluster import BETA, VIEW, DnsCluster, changed, rows
 
 NAME = "broker.juneau.cluster.local."

@@ -18,8 +18,8 @@ import uvloop
 
 from juneau.netstack.aio.cpu_account import TURN_S
 from juneau.netstack.aio.shared_loop import SharedLoop
-from juneau.services.hosting.loop import new_loop
-from juneau.services.hosting.open_servers import OpenServers
+from juneau.worker.servers.loop import new_loop
+from juneau.worker.servers.open_servers import OpenServers
 from tests.services.like_uvloop.clients import HTTP_CLIENTS
 
 BLOCK = 16 * 1024

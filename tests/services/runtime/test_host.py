@@ -16,9 +16,9 @@ from juneau.model.ids import Mac, Protocol, ServiceId, TenantId, Vip
 from juneau.services import Listener, Registry, ServiceError, VirtualService, get_readiness, readiness
 from juneau.services.built_in.dns.service import DnsService
 from juneau.services.framework import FunctionService, QuestionError
-from juneau.services.runtime.desired_bindings import ListenerId, StartBinding, StopBinding, reconcile
-from juneau.services.runtime.service_manager import ServiceManager
 from juneau.testing.services.node import new_worker
+from juneau.worker.host.desired_bindings import ListenerId, StartBinding, StopBinding, reconcile
+from juneau.worker.host.service_manager import ServiceManager
 from tests.services.service_fakes import MAC, FakeMaps, FakeStack, spec, subnet, view
 from tests.timing.waiting import settle
 

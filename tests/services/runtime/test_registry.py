@@ -9,7 +9,7 @@ from juneau.model.ids import Mac, Protocol, TenantId, Vip
 from juneau.services import rate_limited_error_log
 from juneau.services.limits import TcpLimits, UdpLimits
 from juneau.services.metrics import MAX_LABELS, OVERFLOW, Labels, Metrics
-from juneau.services.runtime.registry import AlreadyBound, BindError, InvalidSpec, Registry
+from juneau.worker.host.registry import AlreadyBound, BindError, InvalidSpec, Registry
 from tests.services.service_fakes import POD, FakeMaps, FakeStack, spec
 from tests.timing.waiting import settle, until
 

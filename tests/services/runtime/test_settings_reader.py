@@ -13,7 +13,7 @@ from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 from juneau.model.ids import TenantId
 from juneau.model.virtual_service_settings import InvalidSettings, read
 from juneau.services import ServiceError, ServiceSettings, VirtualService
-from juneau.services.runtime.service_manager import ServiceManager
+from juneau.worker.host.service_manager import ServiceManager
 from tests.services.service_fakes import subnet, view
 from tests.services.service_stacks import node
 

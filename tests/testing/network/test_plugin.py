@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from juneau.netstack.wire import pcapng
-from juneau.services.hosting.server_shutdown import Shutdowns
+from juneau.worker.servers.server_shutdown import Shutdowns
 
 pytest_plugins = ["pytester"]
 

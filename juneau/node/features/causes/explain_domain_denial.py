@@ -13,7 +13,7 @@ from juneau.packetplane.bpf.abi import PlaneCounter
 from juneau.services.built_in.dns import names
 from juneau.services.built_in.dns.outside_names import OutsideNames, why_denied
 from juneau.services.built_in.dns.settings import DnsSettings
-from juneau.services.runtime.per_subnet_settings import SettingsReader
+from juneau.services.per_subnet_settings import SettingsReader
 
 
 def of_name(view: ClusterView, subnet: Subnet, name: str, port: int) -> Cause | None:
