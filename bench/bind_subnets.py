@@ -30,8 +30,9 @@ from juneau.model.ids import MAX_VNI, TenantId
 from juneau.node.node import Node
 from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
+from juneau.services.packages import packages
 from juneau.supervision.settings import WorkerSettings
-from juneau.worker.load import ServiceReference, packages
+from juneau.worker.load import ServiceReference
 
 BINDINGS: Final = 3
 PER_VPC: Final = 10

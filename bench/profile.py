@@ -32,11 +32,12 @@ _COMPONENTS: Final = (
     ("juneau/netstack/tcp/", "netstack: TCP"),
     ("juneau/netstack/", "netstack: IP, UDP"),
     ("juneau/services/", "services"),
+    ("juneau/worker/", "services"),
     ("asyncio/runners.py", "uvloop"),
     ("asyncio/", "asyncio"),
     (".py", "handler, libraries"),
 )
-COMPONENTS: Final = (*_SYSTEM_CALLS.values(), *(component for _, component in _COMPONENTS))
+COMPONENTS: Final = (*_SYSTEM_CALLS.values(), *dict.fromkeys(component for _, component in _COMPONENTS))
 _PER_UNIT: Final[dict[str, tuple[str, Callable[[float], float]]]] = {
     "up": ("64 KiB", lambda mbit_s: mbit_s * 1e6 / 8 / 65_536),
     "down": ("64 KiB", lambda mbit_s: mbit_s * 1e6 / 8 / 65_536),

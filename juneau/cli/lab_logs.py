@@ -132,7 +132,7 @@ def _worker(settings: LabSettings, log: Path, wanted: str) -> str:
     from juneau.lab.log_reader import workers
     from juneau.lab.state import LabError, StateDir
     from juneau.node.observe.client import NodeError, get
-    from juneau.worker.load import packages
+    from juneau.services.packages import packages
 
     known = workers(log)
     try:

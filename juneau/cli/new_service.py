@@ -30,7 +30,7 @@ def new_service(
     ] = False,
 ) -> None:
     """Create a directory NAME with a service, its settings, its tests and two VPCs to try it in."""
-    from juneau.worker.load import built_in
+    from juneau.services.packages import built_in
 
     module = name.replace("-", "_")
     if not _NAME.fullmatch(name) or len(name) > 40:

@@ -271,9 +271,10 @@ def _in_lab(
     from juneau.lab.serve_command_manifests import manifests
     from juneau.model import addressing
     from juneau.serve_local import POD
+    from juneau.services.packages import built_in, packages
     from juneau.supervision.settings import ServiceOptions, normalized
     from juneau.worker.host.service_checks import check
-    from juneau.worker.load import built_in, load_package, own_services, packages
+    from juneau.worker.load import load_package, own_services
     from juneau.worker.setting_flags import vpc_settings
 
     [package] = packages([reference], installed=False)

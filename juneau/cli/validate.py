@@ -95,7 +95,8 @@ def validate(
     """
     from juneau.lab.manifest_validation import check, installation
     from juneau.lab.service_process_assignment import of_packages
-    from juneau.worker.load import ServiceReference, load_services, packages
+    from juneau.services.packages import packages
+    from juneau.worker.load import ServiceReference, load_services
 
     paths = [*(files or ()), *(more or ())]
     if not paths:

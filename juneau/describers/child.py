@@ -26,10 +26,11 @@ from juneau.linux import capabilities, landlock, seccomp
 from juneau.linux.parent_death import signal_at_end
 from juneau.services import isolation
 from juneau.services.framework import VirtualService
+from juneau.services.packages import ServicePackage
 from juneau.services.references import short
 from juneau.supervision.memory_limit import MemoryLimit
 from juneau.supervision.visible_files import ETC, WRITABLE, shown
-from juneau.worker.load import LoadError, ServicePackage, load_package
+from juneau.worker.load import LoadError, load_package
 from juneau.worker.members import claim_of
 from juneau.worker.process.sandbox import PROCESSES
 from juneau.worker.servers.process import prepare

@@ -24,7 +24,8 @@ from juneau.describers.records import Records, fingerprint
 from juneau.describers.supervisor import Describer, ServiceDescription
 from juneau.linux import landlock
 from juneau.model.addressing import InstalledService
-from juneau.worker.load import LoadError, ServiceReference, check_name_is_free, own_services, packages
+from juneau.services.packages import packages
+from juneau.worker.load import LoadError, ServiceReference, check_name_is_free, own_services
 from juneau.worker.members import claim_of
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,9 @@ from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.manifest.manifest_errors import Manifest
 from juneau.control.api.resources import Subnet, Vpc
 from juneau.services.framework import VirtualService
+from juneau.services.packages import NODE_DAEMON, ServicePackage
 from juneau.supervision.settings import ServiceOptions, normalized, why_one_worker
-from juneau.worker.load import NODE_DAEMON, LoadError, ServicePackage, load_package, own_services
+from juneau.worker.load import LoadError, load_package, own_services
 from juneau.worker.members import has_app, has_listeners
 
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from juneau.model.cluster import (
-    DEFAULT_VPC,
     ClusterView,
     DnsRecord,
     DnsZone,
@@ -27,7 +26,6 @@ from juneau.model.name_grants import EVERY_VPC, NameRules, OpenGateway
 from juneau.model.netpol.cluster_policy import NamespaceLabels
 from juneau.model.policy import callers_of
 from juneau.model.view_change import AffectedVpcs
-from juneau.packetplane import Nic
 
 SUBNETS_AT_ONCE: Final = 8
 """The number of Subnets whose services are started or stopped before other changes get their turn."""
@@ -49,23 +47,6 @@ def subnets(view: ClusterView, versions: Iterable[Named], uses: Iterable[str]) -
     """
     found = {name for item in versions for name in _subnets(view, item)}
     return found.union(*(view.subnets_by_vpc.get(vpc, ()) for vpc in uses))
-
-
-def tenant(view: ClusterView, item: Named | None) -> str:
-    """Return the tenant that is charged for an object: the name of its Vpc, or "" if it has none. For a
-    namespaced object in Vpc `default`, return `namespace NAME`.
-    """
-    match item:
-        case Vpc():
-            return item.name
-        case Nic():
-            return tenant(view, view.vpc_by_id.get(item.tenant.vpc_id))
-        case EndpointSlice():
-            return tenant(view, view.services.get((item.namespace, item.service)))
-    subnet = view.subnets.get(getattr(item, "subnet", ""))
-    vpc: str = getattr(item, "vpc", subnet.vpc if subnet else "")
-    namespace = getattr(item, "namespace", "")
-    return f"namespace {namespace}" if vpc == DEFAULT_VPC and namespace else vpc
 
 
 class UsedVpcs:

@@ -112,7 +112,7 @@ class Node:
         self._writer = MapWriter(plane, self.registry, in_host_netns, self._lock.hand_over, self.keeper)
         self._deferred_write_tasks: dict[str, asyncio.Task[None]] = {}
         """The task that writes each tenant's backlog of BPF map entries, by tenant (see
-        `change_impact.tenant`).
+        `charged.tenant`).
         """
         self.events = self._writer.events
         self.features: Sequence[Feature[Any]] = self._writer.features

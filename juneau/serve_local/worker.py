@@ -36,10 +36,11 @@ from juneau.serve_local.sandbox_warnings import SandboxWarnings
 from juneau.services import LoadError, ServiceError, VirtualService, draining, secret_files
 from juneau.services.framework import USE_ASYNCIO
 from juneau.services.limits import GRACE_S, STOP_GRACE_S
+from juneau.services.packages import packages
 from juneau.worker import members, reload
 from juneau.worker.host import life_cycle, standalone
 from juneau.worker.host.programs import StartStopProgram
-from juneau.worker.load import ServiceReference, load_package, packages
+from juneau.worker.load import ServiceReference, load_package
 from juneau.worker.servers import own_log, process_exit
 from juneau.worker.servers.process import prepare
 from juneau.worker.servers.task_exits import contain_exits

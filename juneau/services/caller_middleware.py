@@ -111,7 +111,7 @@ class AsgiCallerMiddleware:
 
     def _address(self, scope: _Message, receive: _Receive) -> IPv4Address | None:
         # ASGI does not expose the socket. uvicorn's `receive` is a method of an object with the transport.
-        # The checklist in `hosting.uvicorn_internals` names this use.
+        # The checklist in `worker.servers.uvicorn_internals` names this use.
         transport = getattr(getattr(receive, "__self__", None), "transport", None)
         if transport is not None and hasattr(transport, "get_extra_info"):
             return _caller_address(transport.get_extra_info("peername"))

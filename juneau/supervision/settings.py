@@ -14,7 +14,7 @@ from juneau.supervision import state_directories
 
 if TYPE_CHECKING:
     from juneau.services.framework import VirtualService
-    from juneau.worker.load import ServicePackage
+    from juneau.services.packages import ServicePackage
 
 MOST_WORKERS: Final = 16
 """The most workers that one package may have."""

@@ -1,19 +1,15 @@
-"""Loading of services: installed ones from entry points, others from `FILE_OR_MODULE:NAME`.
-
-A *package* has the services of one distribution, file or module. A third-party package runs in a *worker*, a
-process of its own. Only a *lab*, which is a cluster on one machine, may let packages share a process.
-"""
+"""Loading of services: installed ones from entry points, others from `FILE_OR_MODULE:NAME`."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from importlib.metadata import EntryPoint
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from juneau.base import package_env
 from juneau.services import import_watch, isolation
@@ -27,6 +23,7 @@ from juneau.services.framework import (
 )
 from juneau.services.isolation import GROUP as GROUP
 from juneau.services.metrics import own_metric_names
+from juneau.services.packages import ServicePackage, entry_points, is_own, package_of, packages
 from juneau.services.references import LoadError as LoadError
 from juneau.services.references import ServiceReference as ServiceReference
 from juneau.services.references import short
@@ -36,30 +33,8 @@ from juneau.worker.servers import apps, interfaces, own_log
 from juneau.worker.servers.apps import ProgramService, UncertainHandler
 from juneau.worker.servers.interfaces import interface_of, required_arguments, takes, takes_any_number
 
-NODE_DAEMON: Final = 0
-"""The process number with which a lab places a package in the process of the built-in services, instead of in
-a worker process.
-"""
-BUILT_IN: Final = "built-in"
 _WITH_INTERFACE: Final = re.compile(r"(.*:[^:\[]*?)\s*\[([^\]]*)\]\s*")
 """The pattern of `FILE_OR_MODULE:NAME[INTERFACE]`. An entry point names its extras in the same way."""
-
-
-class ServicePackage(NamedTuple):
-    """A group of services that run in one process: those of one installed distribution, or of one file or
-    module. The built-in services form such a package too.
-    """
-
-    name: str
-    references: tuple[ServiceReference, ...]
-    names: tuple[str, ...] = ()
-    """The names that the package's services may have, which are those of its entry points. If it is empty, as
-    for a file, they may have any name that no other package has.
-    """
-
-    @property
-    def sites(self) -> frozenset[str]:
-        return frozenset(each.site for each in self.references if each.site)
 
 
 def load_services(references: Sequence[str] = (), *, installed: bool = True) -> list[VirtualService]:
@@ -67,7 +42,7 @@ def load_services(references: Sequence[str] = (), *, installed: bool = True) -> 
     `FILE_OR_MODULE:NAME`. Raises LoadError if one cannot be loaded, or a named one has the name of an
     installed one.
     """
-    found = {point.name: point for point in _points()} if installed else {}
+    found = {point.name: point for point in entry_points()} if installed else {}
     with own_log.restored():
         services = [_load_point(point) for point in found.values()]
         named = [_load_named(reference) for reference in references]
@@ -79,10 +54,10 @@ def load_services(references: Sequence[str] = (), *, installed: bool = True) -> 
 
 def check_name_is_free(reference: str, name: str) -> None:
     """Raise LoadError if an installed service has the `name` of the service at `reference`."""
-    for point in _points():
+    for point in entry_points():
         if point.name != name:
             continue
-        if _is_own(point):
+        if is_own(point):
             raise LoadError(f"load {reference}: {NAME_OF_BUILT_IN.format(name)}")
         raise LoadError(
             f"load {reference}: the service {name} is installed already"
@@ -91,7 +66,7 @@ def check_name_is_free(reference: str, name: str) -> None:
 
 
 def _load_point(point: EntryPoint) -> VirtualService:
-    with _apart(_package_of(point), isolation.site_of(point.dist)):
+    with _apart(package_of(point), isolation.site_of(point.dist)):
         try:
             with import_watch.watched():
                 target = point.load()
@@ -135,89 +110,10 @@ def _apart(package: str, site: str) -> Iterator[None]:
             raise
 
 
-def _package_of(point: EntryPoint) -> str:
-    return point.module if point.dist is None else point.dist.name
-
-
 def own_services() -> list[VirtualService]:
     """Return the built-in services."""
-    found = {point.name: point.load() for point in _points() if _is_own(point)}
+    found = {point.name: point.load() for point in entry_points() if is_own(point)}
     return [_make(f"entry point {name}", target) for name, target in found.items()]
-
-
-def built_in(beside: Sequence[ServicePackage] = ()) -> ServicePackage:
-    """Return the package of the built-in services. It also has the services of `beside`, the third-party
-    packages that a lab runs in the same process.
-    """
-    references = tuple(reference for each in beside for reference in each.references)
-    return ServicePackage(BUILT_IN, references, tuple(point.name for point in _points() if _is_own(point)))
-
-
-def packages(references: Sequence[ServiceReference] = (), *, installed: bool = True) -> list[ServicePackage]:
-    """Return the packages of third-party services: one for each installed distribution (none unless
-    `installed`), then one for each file or top-level module that `references` name.
-
-    Nothing is imported.
-    """
-    installed_packages = _installed_packages() if installed else []
-    return installed_packages + _packages_of(references)
-
-
-def _installed_packages() -> list[ServicePackage]:
-    """Return a package for each distribution that declares services, except for juneau itself."""
-    by_name: dict[str, list[EntryPoint]] = {}
-    for point in _points():
-        if not _is_own(point):
-            by_name.setdefault(_package_of(point), []).append(point)
-    found = []
-    for name, points in by_name.items():
-        references = tuple(
-            ServiceReference(point.value, entry_point=point.name, site=isolation.site_of(point.dist))
-            for point in points
-        )
-        found.append(ServicePackage(name, references, tuple(point.name for point in points)))
-    return found
-
-
-def _packages_of(references: Sequence[ServiceReference]) -> list[ServicePackage]:
-    """Return a package for each file or top-level module that the references name."""
-    by_name: dict[str, list[ServiceReference]] = {}
-    for reference in references:
-        file = reference.file
-        where, _, attribute = reference.name.rpartition(":")
-        if file:
-            by_name.setdefault(where, []).append(reference._replace(name=f"{file}:{attribute}"))
-        else:
-            top = where.partition(".")[0]
-            by_name.setdefault(top, []).append(reference._replace(site=isolation.site_with(top)))
-    return [ServicePackage(name, tuple(each)) for name, each in by_name.items()]
-
-
-def placed(
-    found: Sequence[ServicePackage], places: Mapping[str, int]
-) -> tuple[list[ServicePackage], list[ServicePackage]]:
-    """Return the packages that run in workers, and those that run beside the built-in services.
-
-    `places` maps package names to process numbers; only a lab has any. The number 0 (`NODE_DAEMON`) is the
-    process of the built-in services. Packages that share another number are merged into one, and a package
-    without a number gets its own worker.
-    """
-    groups: dict[int, list[ServicePackage]] = {}
-    for package in found:
-        if package.name in places:
-            groups.setdefault(places[package.name], []).append(package)
-    inside = groups.pop(NODE_DAEMON, [])
-    alone = [package for package in found if package.name not in places]
-    merged = [_merged(group) for group in groups.values()]
-    return alone + merged, inside
-
-
-def _merged(group: Sequence[ServicePackage]) -> ServicePackage:
-    references = tuple(reference for each in group for reference in each.references)
-    names: tuple[str, ...] = ()
-    if all(each.names for each in group):  # otherwise one of them may have any name
-        names = tuple(name for each in group for name in each.names)
-    return ServicePackage("+".join(each.name for each in group), references, names)
 
 
 def load_package(package: ServicePackage, *, configures_log: bool = False) -> list[VirtualService]:
@@ -441,16 +337,6 @@ def is_program(target: Any, *, has_ports: bool = False) -> bool:
     if inspect.isclass(target) or not callable(target) or interface_of(target) is not None:
         return False
     return required_arguments(target) == [] and not (has_ports and takes_any_number(target))
-
-
-def _points() -> list[EntryPoint]:
-    installed = isolation.distributions().values()
-    points = (point for each in installed for point in each.entry_points.select(group=GROUP))
-    return sorted(points, key=lambda point: point.name)
-
-
-def _is_own(point: EntryPoint) -> bool:
-    return point.module.partition(".")[0] == "juneau"
 
 
 def _make(reference: str, target: Any) -> VirtualService:

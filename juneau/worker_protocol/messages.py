@@ -25,10 +25,10 @@ from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
 from juneau.packetplane.bpf.abi import MapSpec
 from juneau.packetplane.types import Nic, PlaneSettings
+from juneau.services.packages import ServicePackage
 from juneau.supervision import state_directories
 from juneau.supervision.nameservers import Texts
 from juneau.supervision.settings import Shard
-from juneau.worker.load import ServicePackage
 
 MOST_BYTES: Final = 32 << 10
 """The most bytes of a JSON message from a worker. A longer one could block the daemon's event loop for ten

@@ -17,6 +17,8 @@ from juneau.node.sync import reconciler
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
+from juneau.services.packages import built_in
+from juneau.services.packages import packages as find_packages
 from juneau.supervision.settings import WorkerSettings
 from juneau.worker import load
 from tests.cni.cni_harness import NODE, cni_harness, pings, start
@@ -81,8 +83,8 @@ RETRIED = (
     (no_filters, "bpf: the program could not be attached"),
     (refusing("juneau_in"), "node ports: write the nftables table ip juneau_in"),
     (refusing("bypassed"), "bypass: write the nftables table inet juneau_"),
-    (raising("node.linux.ip_rules.keep"), "routes: set the routes through juneau0: [Errno 12] planted"),
-    (raising("node.linux.probe_routes.keep", PlaneError), "probes: (12, 'planted')"),
+    (raising("node.networking.ip_rules.keep"), "routes: set the routes through juneau0: [Errno 12] planted"),
+    (raising("node.networking.probe_routes.keep", PlaneError), "probes: (12, 'planted')"),
     (raising("node.cni.install._is_copied"), "cni: install the CNI plugin: [Errno 12] planted"),
 )
 
@@ -138,12 +140,12 @@ async def test_no_pod_is_connected_without_the_firewall_but_one_is_without_metri
 
 async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(node, monkeypatch):
     source = Path(__file__).parents[1] / "lab/well_behaved_service.py"
-    packages = load.packages([load.ServiceReference(f"{source}:Neighbour")])
+    packages = find_packages([load.ServiceReference(f"{source}:Neighbour")])
     async with cni_harness(node) as world:
         await world.stop()
         refuse(monkeypatch, node.directory, "skgid")
         raising("node.workers.process_launcher.ChildProcess")(monkeypatch, world)
-        workers = WorkerSettings(node.directory, built_in=load.built_in([]))
+        workers = WorkerSettings(node.directory, built_in=built_in([]))
         world.daemon = Daemon(replace(world.settings, workers=workers), world.store, [], packages=packages)
         await world.daemon.start()
         await names(world, "workers: write the nftables table inet juneau_")
@@ -152,7 +154,7 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
 
 async def test_a_worker_gets_its_network_once_its_rules_can_be_written(node, monkeypatch):
     source = Path(__file__).parents[1] / "lab/well_behaved_service.py"
-    packages = load.packages([load.ServiceReference(f"{source}:Neighbour")])
+    packages = find_packages([load.ServiceReference(f"{source}:Neighbour")])
     async with cni_harness(node) as world:
         await world.stop()
         settings = replace(world.settings, workers=WorkerSettings(node.directory))

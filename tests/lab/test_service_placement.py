@@ -8,7 +8,8 @@ import pytest
 
 from juneau.lab.service_process_assignment import share
 from juneau.services import VirtualService
-from juneau.worker.load import NODE_DAEMON, ServicePackage, ServiceReference, placed
+from juneau.services.packages import NODE_DAEMON, ServicePackage, placed
+from juneau.worker.load import ServiceReference
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
 
 SERVICE = """

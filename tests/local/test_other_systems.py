@@ -49,7 +49,8 @@ import asyncio, importlib.metadata, sys
 sys.modules.update(dict.fromkeys(["fcntl", "termios", "resource"]))
 sys.platform = "win32"
 import juneau.netstack.aio, juneau.services
-for name in ("testing.network", "services.ntp.service", "services.proxy.service", "cli.main"):
+built_in = "services.built_in.ntp.service", "services.built_in.proxy.service"
+for name in ("testing.network", *built_in, "cli.main"):
     try:
         importlib.import_module(f"juneau.{name}")
     except (ImportError, SystemExit) as error:

@@ -12,7 +12,8 @@ import pytest
 from juneau.base import inherited_sites, package_env
 from juneau.node.workers.worker_state import version_of
 from juneau.services import LoadError, isolation
-from juneau.worker.load import ServiceReference, load_package, load_services, own_services, packages
+from juneau.services.packages import packages
+from juneau.worker.load import ServiceReference, load_package, load_services, own_services
 
 SERVICE = """
 import os

@@ -201,8 +201,8 @@ if __name__ == "__main__":
     in_forks("before the import", sys.argv[1])
 
     import juneau.testing.network
-    import juneau.tunnel  # noqa: F401
-    import juneau.worker.servers.native_servers
+    import juneau.tunnel
+    import juneau.worker.servers.native_servers  # noqa: F401
 
     for when in ("before", "during", "ends during"):
         in_forks(when, sys.argv[1])

@@ -11,10 +11,10 @@ from typing import Any, Final, TypeAlias
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.bandwidth_limits import bandwidth_of
 from juneau.control.api.graph.object_index import Objects
-from juneau.model import change_impact
 from juneau.model.bandwidth import UNLIMITED, Bandwidth
 from juneau.model.cluster import ClusterView, Vpc
 from juneau.model.index import Index
+from juneau.node import charged
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane import Nic
@@ -80,7 +80,7 @@ class BandwidthLimits(Feature[_Key]):
 
     def tenant(self, view: ClusterView, key: _Key) -> str:
         # A Vpc without its entries would have no limit. So they are the node's own, which are never evicted.
-        return "" if isinstance(key, int) else change_impact.tenant(view, view.all(LimitedPod).get(key))
+        return "" if isinstance(key, int) else charged.tenant(view, view.all(LimitedPod).get(key))
 
     def entries(self, cluster: Lookup, key: _Key) -> Iterator[MapEntry]:
         return _vpc_entries(cluster, key) if isinstance(key, int) else _pod_entries(cluster, key)

@@ -135,7 +135,7 @@ class Feature(Generic[_K]):
 
     def tenant(self, view: ClusterView, key: _K) -> str:
         """Return the tenant whose map quota the entries of a key use: the name of a Vpc, or `namespace NAME`
-        within Vpc `default`. See `change_impact.tenant`.
+        within Vpc `default`. See `charged.tenant`.
 
         Return "" for the node's own entries, which take priority over those of all tenants.
         """

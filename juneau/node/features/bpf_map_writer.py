@@ -28,9 +28,9 @@ from operator import attrgetter
 from typing import Any, Final
 
 from juneau.base.asyncio_helpers import postponed
-from juneau.model import change_impact
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
+from juneau.node import charged
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES
@@ -263,9 +263,7 @@ class MapWriter:
                     self._failed[changed].append(owner)
                     del again[owner]
 
-        gone, not_written = await self._write(
-            concerned | again, change_impact.tenant(view, versions[-1]), failed
-        )
+        gone, not_written = await self._write(concerned | again, charged.tenant(view, versions[-1]), failed)
         if not_written:
             self._failed[changed] += not_written
         return gone

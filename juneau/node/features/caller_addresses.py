@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 
 from juneau.control.api.resources import Key
-from juneau.model import caller_addresses, change_impact
+from juneau.model import caller_addresses
 from juneau.model.cluster import ClusterView, Subnet, Vpc
+from juneau.node import charged
 from juneau.node.features.base import Feature
 from juneau.node.features.causes import Cause, Reason
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
@@ -36,7 +37,7 @@ class CallerAddresses(Feature[int]):
             yield item.vpc_id
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return change_impact.tenant(view, view.vpc_by_id.get(key))
+        return charged.tenant(view, view.vpc_by_id.get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterator[MapEntry]:
         vpc = cluster.view.vpc_by_id.get(key)

@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.cluster_network_policies import cluster_policy_of, domain_name_rules_of
-from juneau.model import change_impact
 from juneau.model.cluster import (
     DEFAULT_SUBNET,
     DEFAULT_VPC,
@@ -32,6 +31,7 @@ from juneau.model.netpol.cluster_rule_table import Labels, PodRules, RuleTable, 
 from juneau.model.netpol.rule_set_compiler import RuleSets
 from juneau.model.netpol.semantics import make_dns_server_pod
 from juneau.model.policy import is_api_server, subnet_of
+from juneau.node import charged
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.network_policies import Peer, Policies
 from juneau.node.features.tracked_lookup import Lookup
@@ -116,7 +116,7 @@ class ClusterNetworkPolicies(Feature[_Key]):
 
     def tenant(self, view: ClusterView, key: _Key) -> str:
         has_addresses = key.generation and key.kind in _WITH_ADDRESSES
-        return change_impact.tenant(view, view.all(key.kind).get(key.name)) if has_addresses else ""
+        return charged.tenant(view, view.all(key.kind).get(key.name)) if has_addresses else ""
 
     def entries(self, cluster: Lookup, key: _Key) -> Iterator[MapEntry]:
         table = self.table

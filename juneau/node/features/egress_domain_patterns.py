@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeAlias
 
-from juneau.model import change_impact
 from juneau.model.cluster import ClusterView
 from juneau.model.name_grants import (
     EVERY_VPC,
@@ -20,6 +19,7 @@ from juneau.model.name_grants import (
     pattern_check,
     pattern_id,
 )
+from juneau.node import charged
 from juneau.node.features.base import Feature
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane.bpf import abi, abi_name_grants
@@ -37,7 +37,7 @@ class NamePatterns(Feature[_Key]):
 
     def tenant(self, view: ClusterView, key: _Key) -> str:
         kind, name = key
-        return change_impact.tenant(view, view.all(kind).get(name))
+        return charged.tenant(view, view.all(kind).get(name))
 
     def entries(self, cluster: Lookup, key: _Key) -> Iterator[MapEntry]:
         found = cluster.find(*key)

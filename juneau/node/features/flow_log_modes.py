@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from juneau.model import change_impact
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.index import Named
 from juneau.model.netpol.cluster_policy import ClusterPolicy
 from juneau.model.netpol.semantics import Policy
+from juneau.node import charged
 from juneau.node.features.base import Feature, FeatureContext
 from juneau.node.features.nat_gateway_allowlists import Gateway
 from juneau.node.features.network_policies import Peer
@@ -47,7 +47,7 @@ class FlowLogModes(Feature[int]):
             yield item.vpc_id
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return change_impact.tenant(view, view.vpc_by_id.get(key))
+        return charged.tenant(view, view.vpc_by_id.get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterator[MapEntry]:
         vpc = cluster.view.vpc_by_id.get(key)

@@ -10,12 +10,13 @@ from typing import Final
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import change_impact, egress_addresses, egress_destinations
+from juneau.model import egress_addresses, egress_destinations
 from juneau.model.cluster import ClusterView, EndpointSlice, Route, RouteTable, Service, Subnet, Vpc
 from juneau.model.domain_patterns import parse_with_ports
 from juneau.model.egress_destinations import AddressOwner
 from juneau.model.index import Groups, Index, Named
 from juneau.model.name_grants import GatewayNames, NameRule, OpenGateway, gateway_rule_id
+from juneau.node import charged
 from juneau.node.features import nat_flow_metrics
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import BY_SERVICE, WRONG_MAPS, Cause, Reason, explain_domain_denial
@@ -136,7 +137,7 @@ class Gateways(Feature[int]):
             yield item.table_id
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return change_impact.tenant(view, view[_BY_ID].get(key))
+        return charged.tenant(view, view[_BY_ID].get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         view = cluster.view

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.model import change_impact
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable
 from juneau.model.index import Groups
+from juneau.node import charged
 from juneau.node.features.base import Feature
 from juneau.node.features.causes.explain_route_lookup import longest
 from juneau.node.features.node_ports import (
@@ -50,7 +50,7 @@ class InVpcNodePorts(Feature[tuple[str, str]]):
             name = item.name
             is_concerned = _has_pods_here(view, item.name)
         else:
-            name = change_impact.tenant(view, item)
+            name = charged.tenant(view, item)
             is_concerned = _is_first_or_last(view, item) and name in view.all(NodePortVpc)
         return [(name, node) for node in view.machines] if is_concerned else ()
 
@@ -92,7 +92,7 @@ class InVpcBalancers(PerServiceFeature):
         if isinstance(item, NodePortSpec):
             yield item.namespace, item.name
         elif _is_first_or_last(view, item):
-            specs = view[_SPECS_BY_VPC].get(change_impact.tenant(view, item), {}).values()
+            specs = view[_SPECS_BY_VPC].get(charged.tenant(view, item), {}).values()
             yield from ((each.namespace, each.name) for each in specs if each.balancers)
 
     def entries(self, cluster: Lookup, key: Name) -> Iterator[MapEntry | None]:

@@ -17,10 +17,11 @@ from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import change_impact, policy
+from juneau.model import policy
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, Machine, RouteTable, Service, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Named
+from juneau.node import charged
 from juneau.node.features import cluster_ips, nat_flow_metrics
 from juneau.node.features.backends import ports_in_steps
 from juneau.node.features.base import Feature, FeatureContext, Kind
@@ -205,7 +206,7 @@ class PerServiceFeature(Feature[Name]):
         yield item.namespace, item.name
 
     def tenant(self, view: ClusterView, key: Name) -> str:
-        return change_impact.tenant(view, view.services.get(key))
+        return charged.tenant(view, view.services.get(key))
 
     def subject(self, view: ClusterView, key: Name) -> Key:
         return Key("Service", key[1], key[0])

@@ -11,7 +11,6 @@ from typing import Final
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import change_impact
 from juneau.model.cluster import (
     ClusterView,
     Machine,
@@ -20,6 +19,7 @@ from juneau.model.cluster import (
     Subnet,
 )
 from juneau.model.ids import Mac
+from juneau.node import charged
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
 from juneau.node.features.causes.explain_service_failure import key_of
@@ -135,7 +135,7 @@ class Neighbours(Feature[tuple[int, int]]):
         return (key for subnet in view.subnets.values() for key in self.keys(view, subnet))
 
     def tenant(self, view: ClusterView, key: tuple[int, int]) -> str:
-        return change_impact.tenant(view, view.subnet_by_vni.get(key[0]))
+        return charged.tenant(view, view.subnet_by_vni.get(key[0]))
 
     def entries(self, cluster: Lookup, key: tuple[int, int]) -> Iterable[MapEntry]:
         vni = key[0]

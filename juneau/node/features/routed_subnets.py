@@ -15,10 +15,10 @@ from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
 from juneau.control.api.resources import Key
 from juneau.control.api.resources.vpc import ROUTED
-from juneau.model import change_impact
 from juneau.model.cluster import DEFAULT_SUBNET, DEFAULT_VPC, ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import DEFAULT_VPC_ID, Protocol
 from juneau.model.index import Groups
+from juneau.node import charged
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.traced_packet import Stage, Step, TracedPacket
@@ -99,7 +99,7 @@ class RoutedPods(Feature[_PodKey]):
         return [key async for subnet in paced(subnets) for key in self.keys(view, subnet)]
 
     def tenant(self, view: ClusterView, key: _PodKey) -> str:
-        return change_impact.tenant(view, view.subnets.get(key[0]))
+        return charged.tenant(view, view.subnets.get(key[0]))
 
     def subject(self, view: ClusterView, key: _PodKey) -> Key:
         return Key("Subnet", key[0])

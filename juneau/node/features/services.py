@@ -12,7 +12,6 @@ from juneau.control.api.admission.tenancy import check_service_access
 from juneau.control.api.conversion.vpcs_and_services import service_of
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import change_impact
 from juneau.model.cluster import (
     DEFAULT_VPC,
     ClusterView,
@@ -24,6 +23,7 @@ from juneau.model.cluster import (
 )
 from juneau.model.ids import Protocol
 from juneau.model.policy import ANY_CONSUMER, may_call, uses_caller_addresses
+from juneau.node import charged
 from juneau.node.features.backends import backend_pods, ports_in_steps, ports_of, slice_of
 from juneau.node.features.base import Feature, FeatureContext, Kind
 from juneau.node.features.causes import WRONG_MAPS, Cause, Reason
@@ -71,7 +71,7 @@ class Services(Feature[IPv4Address]):
             yield item.cluster_ip
 
     def tenant(self, view: ClusterView, key: IPv4Address) -> str:
-        return change_impact.tenant(view, view.service_by_ip.get(key))
+        return charged.tenant(view, view.service_by_ip.get(key))
 
     def subject(self, view: ClusterView, key: IPv4Address) -> Key | None:
         service = view.service_by_ip.get(key)

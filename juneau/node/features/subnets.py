@@ -10,7 +10,7 @@ from juneau.base.time_slices import paced
 from juneau.control.api import resources as res
 from juneau.control.api.conversion.vpcs_and_services import vpc_of
 from juneau.control.api.graph.object_index import Objects
-from juneau.model import addressing, change_impact
+from juneau.model import addressing
 from juneau.model.cluster import (
     DEFAULT_VPC,
     ClusterView,
@@ -20,6 +20,7 @@ from juneau.model.cluster import (
     Vpc,
 )
 from juneau.model.ids import Vip
+from juneau.node import charged
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.node.features.vpc_identity import lacks_its_vpc
@@ -76,7 +77,7 @@ class Subnets(Feature[int]):
         yield item.vni
 
     def tenant(self, view: ClusterView, key: int) -> str:
-        return change_impact.tenant(view, view.subnet_by_vni.get(key))
+        return charged.tenant(view, view.subnet_by_vni.get(key))
 
     def entries(self, cluster: Lookup, key: int) -> Iterable[MapEntry]:
         subnet = cluster.view.subnet_by_vni.get(key)

@@ -12,9 +12,9 @@ from ipaddress import IPv4Address
 from juneau.control.api import resources as res
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import change_impact
 from juneau.model.cluster import DEFAULT_VPC, ClusterView, VpcEndpoint
 from juneau.model.ids import DEFAULT_VPC_ID
+from juneau.node import charged
 from juneau.node.features.backends import PodAddresses, backend_pods, ports_in_steps
 from juneau.node.features.base import Feature, Kind
 from juneau.node.features.tracked_lookup import Lookup
@@ -44,7 +44,7 @@ class EndpointPods(Feature[str]):
     def tenant(self, view: ClusterView, key: str) -> str:
         """Return the tenant of the endpoint's Service, who decides how many Pods and ports there are."""
         endpoint = view.endpoints.get(key)
-        return change_impact.tenant(view, view.services.get(endpoint.service) if endpoint else None)
+        return charged.tenant(view, view.services.get(endpoint.service) if endpoint else None)
 
     def subject(self, view: ClusterView, key: str) -> Key:
         return Key("VpcEndpoint", key)

@@ -10,7 +10,6 @@ from juneau.control.api import resources as res
 from juneau.control.api.conversion import dns_name_conflicts
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Key
-from juneau.model import change_impact
 from juneau.model.cluster import (
     ClusterView,
     ReservedNames,
@@ -19,6 +18,7 @@ from juneau.model.cluster import (
     Vpc,
     VpcEndpoint,
 )
+from juneau.node import charged
 from juneau.node.features.base import Feature, Kind, is_outdated
 from juneau.node.features.causes import WRONG_MAPS, Cause
 from juneau.node.features.causes.explain_service_failure import denied, not_accepted
@@ -73,7 +73,7 @@ class Endpoints(Feature[tuple[int, IPv4Address]]):
             yield view.vpcs[item.vpc].vpc_id, item.address
 
     def tenant(self, view: ClusterView, key: tuple[int, IPv4Address]) -> str:
-        return change_impact.tenant(view, view.vpc_by_id.get(key[0]))
+        return charged.tenant(view, view.vpc_by_id.get(key[0]))
 
     def entries(self, cluster: Lookup, key: tuple[int, IPv4Address]) -> Iterable[MapEntry]:
         vpc_id, address = key

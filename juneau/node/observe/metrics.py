@@ -22,8 +22,8 @@ from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
 from juneau.services import http_metrics
 from juneau.services.metrics import Family, Histogram
-from juneau.worker.host.status_report import NOT_READY
 from juneau.worker_protocol.package_metrics import escaped
+from juneau.worker_protocol.status import NOT_READY
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 

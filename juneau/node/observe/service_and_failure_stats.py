@@ -23,8 +23,8 @@ from juneau.node.observe.health import Health
 from juneau.services import http_metrics
 from juneau.services.metrics import Labels
 from juneau.supervision.cpu_aware_timeouts import cpu_seconds
-from juneau.worker.host.status_report import NOT_READY, Status
 from juneau.worker.process import connections
+from juneau.worker_protocol.status import NOT_READY, Status
 
 Row: TypeAlias = dict[str, Any]
 

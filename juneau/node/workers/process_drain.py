@@ -1,7 +1,7 @@
 """The drain of a process that was replaced: it keeps its open connections for a while, and is then stopped.
 
-`juneau.node.process.handover` has the drain of a whole daemon, and `juneau.worker_protocol.drain` has what both
-drains share.
+`juneau.node.process.handover` has the drain of a whole daemon, and `juneau.worker_protocol.drain` has what
+both drains share.
 """
 
 from __future__ import annotations

@@ -20,8 +20,8 @@ from juneau.node.workers.worker_state import WorkerState, version_of
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import kernel_drops
 from juneau.supervision.settings import normalized
-from juneau.worker.host.status_report import NOT_READY
 from juneau.worker_protocol.messages import WorkerConfig
+from juneau.worker_protocol.status import NOT_READY
 from juneau.worker_protocol.worker_metrics import MALFORMED, Counters, counters_of, sum_of
 
 

@@ -51,9 +51,9 @@ from juneau.node.workers.worker_processes import ProcessState, WorkerProcesses
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.limits import STOP_GRACE_S
+from juneau.services.packages import ServicePackage
 from juneau.supervision.settings import normalized
 from juneau.worker.host.registry import BindError, Registry
-from juneau.worker.load import ServicePackage
 from juneau.worker_protocol.messages import WorkerConfig
 
 log = logging.getLogger(__name__)

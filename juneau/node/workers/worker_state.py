@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from juneau.base.package_env import normalized
 from juneau.services import isolation
+from juneau.services.packages import ServicePackage
 from juneau.supervision.settings import Shard
-from juneau.worker.load import ServicePackage
 
 
 def version_of(package: ServicePackage) -> str:

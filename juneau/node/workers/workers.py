@@ -31,11 +31,11 @@ from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
 from juneau.node.workers.worker_state import WorkerState
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
+from juneau.services.packages import BUILT_IN, ServicePackage
 from juneau.supervision import nameservers, state_directories
 from juneau.supervision.cpu_aware_timeouts import sleep_for
 from juneau.supervision.settings import TMP_MIB, Shard, WorkerSettings, normalized
 from juneau.worker.host.registry import Registry
-from juneau.worker.load import BUILT_IN, ServicePackage
 from juneau.worker_protocol import messages
 from juneau.worker_protocol.messages import Sandbox, WorkerConfig
 from juneau.worker_protocol.pod_identities import PodIdentities

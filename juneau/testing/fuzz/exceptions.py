@@ -220,7 +220,9 @@ def _has_left_a_handler(error: BaseException) -> bool:
         return False
     catcher = error.__traceback__.tb_frame
     is_async = bool(catcher.f_code.co_flags & inspect.CO_COROUTINE)  # as in uvicorn
-    return is_async or catcher.f_globals.get("__name__", "").startswith("juneau.services.")
+    return is_async or catcher.f_globals.get("__name__", "").startswith(
+        ("juneau.services.", "juneau.worker.")
+    )
 
 
 def _is_deliberate(error: BaseException) -> bool:

@@ -37,7 +37,17 @@ _CACHED_FUNCTION: Final = type(lru_cache(len))
 _GROWTHS_UNTIL_WARNING: Final = 4
 _NO_USERS: Final = (asyncio.AbstractEventLoop, BaseScope, BaseException, FrameType, TracebackType)
 """References from these do not count as use. A log or an error tracker may keep the failed start's frames."""
-_OUR_PACKAGES: Final = ("local", "model", "netstack", "node", "packetplane", "services.runtime", "testing")
+_OUR_PACKAGES: Final = (
+    "model",
+    "netstack",
+    "packetplane",
+    "serve_local",
+    "supervision",
+    "testing",
+    "worker.host",
+    "worker.process",
+    "worker_protocol",
+)
 """Nor do references from juneau's own objects, which know every connection."""
 _TEST_RUNNER: Final = ("_pytest.", "pluggy.")
 """In the test kit, its objects would take most of the time."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from inspect import signature
-from typing import Any, Final, NamedTuple
+from typing import Any
 
 from juneau.model.cluster import ClusterView
 from juneau.services import readiness
@@ -12,22 +12,7 @@ from juneau.services.framework import QuestionError
 from juneau.worker.host.binding_table import BindingTable
 from juneau.worker.host.desired_bindings import ListenerId, without_port
 from juneau.worker.host.hosted_service import ALL_VPCS, HostedService, NotRunning
-
-NOT_READY: Final = "notReady"
-"""The key under which a row of `StatusReport.rows` has the reason why a service is not ready."""
-
-
-class Status(NamedTuple):
-    """The state of one listener of a service in one Subnet. `error` says why it is not bound, or is empty if
-    it is. `address` has the address, port and protocol of a bound listener. With an error, it has only port
-    and protocol, such as `:53/udp`, or is empty if the error concerns no particular port.
-    """
-
-    service: str
-    vpc: str
-    subnet: str
-    address: str
-    error: str
+from juneau.worker_protocol.status import NOT_READY, Status
 
 
 class StatusReport:

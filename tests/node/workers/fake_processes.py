@@ -10,7 +10,7 @@ from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.service_starts import ServiceStarts
 from juneau.node.workers.worker_lifecycle import Worker
 from juneau.services import secret_files
-from juneau.worker.load import ServicePackage
+from juneau.services.packages import ServicePackage
 from juneau.worker_protocol.messages import Sandbox, WorkerConfig
 
 SERVICE_ID = 1000

@@ -18,9 +18,9 @@ from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.node import Node
 from juneau.node.workers import worker_lifecycle
 from juneau.node.workers import workers as workers_module
+from juneau.services.packages import ServicePackage
 from juneau.supervision.settings import WorkerSettings
 from juneau.worker.host.registry import Registry
-from juneau.worker.load import ServicePackage
 from juneau.worker.process import sandbox
 from juneau.worker_protocol.messages import Profile, Sandbox
 from tests.stand_ins.null_plane import NullPlane

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import pytest
 
 from juneau.node.workers.channel_to_worker import NoAnswer
+from juneau.services.packages import BUILT_IN
 from juneau.services.secret_files import NO_KEYS
 from juneau.testing.network import Network
 from juneau.worker.host.registry import BindError
-from juneau.worker.load import BUILT_IN
 from juneau.worker_protocol.worker_metrics import Resource, Usage
 from tests.node.workers.fake_processes import Rig, port_in
 

@@ -207,7 +207,8 @@ def test_the_access_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.Mo
 
 
 def test_the_class_is_loaded_without_the_code_for_http():
-    code = "import sys, juneau.services.built_in.proxy.service as s; exit(s.__package__ + '.session' in sys.modules)"
+    code = "import sys, juneau.services.built_in.proxy.service as s\n"
+    code += "exit(s.__package__ + '.session' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 

@@ -45,9 +45,9 @@ BLOCKING_RUN: Final = Protection(
     {SERVER: "run()", CONFIG: "bind_socket()"},
 )
 RUN: Final = f"{SERVER}.run"
-"""The method that blocks until the server ends. `hosting.apps` replaces it."""
+"""The method that blocks until the server ends. `servers.apps` replaces it."""
 BEFORE_FURTHER_PROCESSES: Final = f"{CONFIG}.bind_socket"
-"""A method that uvicorn calls only with `reload` or `workers`. `hosting.apps` lets it raise."""
+"""A method that uvicorn calls only with `reload` or `workers`. `servers.apps` lets it raise."""
 
 
 async def serve_app(app: Any, port: int, **options: Any) -> None:

@@ -31,7 +31,7 @@ _NO_HOST: Final = b"missing.invalid"
 
 
 def uvicorn_options(max_header_bytes: int = MAX_HEADER_BYTES) -> dict[str, Any]:
-    """Return the arguments of `uvicorn.Config` for an application that `hosting.wsgi` has wrapped."""
+    """Return the arguments of `uvicorn.Config` for an application that `servers.wsgi` has wrapped."""
     http = _protocol_class() if AS_GUNICORN.is_possible else "h11"
     return {
         "http": http,
