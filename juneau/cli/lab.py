@@ -386,12 +386,10 @@ def _lab(
     the installed ones. Raise ManifestError or LoadError before anything is created.
     """
     from juneau.lab.lab import Lab
-    from juneau.worker.load import load_services
 
     found = read_manifests(files, namespace)
-    services = load_services(references)
     warn_of_pods_outside_vpcs(found, namespace)
-    lab = Lab(settings, found, services, references=references, workers=workers, report=progress)
+    lab = Lab(settings, found, references=references, workers=workers, report=progress)
     for warning in lab.warnings:
         warn(warning)
     return lab

@@ -271,10 +271,10 @@ def _in_lab(
     from juneau.lab.serve_command_manifests import manifests
     from juneau.model import addressing
     from juneau.serve_local import POD
-    from juneau.services.packages import built_in, packages
+    from juneau.services.packages import packages
     from juneau.supervision.settings import ServiceOptions, normalized
     from juneau.worker.host.service_checks import check
-    from juneau.worker.load import load_package, own_services
+    from juneau.worker.load import load_package
     from juneau.worker.setting_flags import vpc_settings
 
     [package] = packages([reference], installed=False)
@@ -284,15 +284,9 @@ def _in_lab(
     name = settings.name
     key = normalized(package.name)
     options = ServiceOptions()
-    if service.offset == addressing.DNS:
-        # One process serves an address, so the handler gets no worker. It runs here, beside DNS, because
-        # it may rely on having no sandbox (decision 0058).
-        in_this_process = own_services()
-        in_workers = [service]
-    else:
-        in_this_process = []
-        in_workers = [*own_services(), service]
-        workers = replace(workers, built_in=built_in())
+    # One process serves an address, so a handler at that of DNS runs with the built-in services. That process
+    # has no state directory.
+    if service.offset != addressing.DNS:
         options = replace(options, state={key: given.state})
     if given.secret is not None:
         options = replace(options, secrets={key: given.secret})
@@ -302,9 +296,7 @@ def _in_lab(
     lab = Lab(
         settings,
         manifests(vpc_settings(service, given.settings)),
-        in_this_process,
         packages=[package],
-        in_workers=in_workers,
         workers=replace(workers, options=options),
         report=progress,
     )

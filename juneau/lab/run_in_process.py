@@ -19,7 +19,6 @@ from juneau.lab.settings import LabSettings
 from juneau.lab.state import LabBusy, LabError, StateDir, command
 from juneau.lab.teardown import sweep_crashed
 from juneau.linux.capabilities import missing_privilege
-from juneau.worker.servers.task_exits import contain_exits
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _BLOCKED_S: Final = 1.0
@@ -81,7 +80,6 @@ def _logging_to(path: Path) -> Iterator[None]:
 async def _session(lab: Lab, main: Callable[[Lab], Awaitable[int]]) -> int:
     task = asyncio.current_task()
     loop = asyncio.get_running_loop()
-    contain_exits(loop)
     received: list[signal.Signals] = []
     blocked = _BlockedLoop(lab.settings)
 

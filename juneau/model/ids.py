@@ -89,7 +89,7 @@ class ServiceSpec(NamedTuple):
     addr: VirtualAddr
     service_mac: Mac
     tap: int = 0
-    """The ifindex of the worker process's TAP that gets the packets, or 0 for the node daemon's TAP."""
+    """The ifindex of the worker process's TAP that gets the packets, or 0 for the default TAP."""
 
 
 class Vip(NamedTuple):
@@ -99,7 +99,7 @@ class Vip(NamedTuple):
     ip: IPv4Address
     mac: Mac
     tap: int = 0
-    """The ifindex of the worker process's TAP that gets the packets, or 0 for the node daemon's TAP."""
+    """The ifindex of the worker process's TAP that gets the packets, or 0 for the default TAP."""
 
 
 class Bound(NamedTuple):

@@ -1,6 +1,7 @@
-"""A node: packet plane, one stack for each VPC, registry and services, on one event loop.
+"""A node: the packet plane, and the workers that run its services.
 
-`juneau node` runs all services in other processes (`workers`); the stacks here then get no packets.
+This process reads no packet and runs no service. It writes the BPF maps, and sends each change of the cluster
+to the processes of services (`workers`).
 
 `sync` reconciles the kernel and the services with a whole view of the cluster. `put`, `remove`, `attach` and
 `detach` change one object or one Pod's interface, and cost the same however many others there are. Long
@@ -16,7 +17,6 @@ import logging
 import os
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -25,9 +25,10 @@ from juneau.base.asyncio_helpers import HandoverLock, attempt, postponed, uninte
 from juneau.control.api.admission.refusal_and_common_rules import Refusal
 from juneau.control.api.resources import Key
 from juneau.model import change_impact
-from juneau.model.cluster import ClusterView, Item, Subnet, Vpc
+from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.index import Index, Named, name_of
 from juneau.model.tenant_trust import Tenancy
+from juneau.node.address_table import AddressTable
 from juneau.node.features.base import Feature
 from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.networking.host_link import HostLink
@@ -36,12 +37,9 @@ from juneau.node.networking.netns import run_inside
 from juneau.node.networking.probe_routes import Target
 from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.workers.workers import Workers
-from juneau.packetplane import Nic, PlaneError, ReturnPath, StackInput
+from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
-from juneau.services.framework import VirtualService
-from juneau.worker.host.registry import Registry
-from juneau.worker.host.service_manager import ServiceManager
-from juneau.worker.process.stacks import Stacks
+from juneau.services.metrics import Collectors
 from juneau.worker_protocol.pod_identities import PodIdentities
 
 log = logging.getLogger(__name__)
@@ -55,7 +53,6 @@ class Node:
     def __init__(
         self,
         plane: PacketPlane,
-        services: Sequence[VirtualService],
         *,
         host: HostLink | None = None,
         host_netns: Path | None = None,
@@ -75,41 +72,23 @@ class Node:
         self.find_refusal: Callable[[str, str], Refusal | None] = lambda namespace, subnet: None
         """Returns why a namespace may not use a Subnet, or None if it may. The reconciler sets it."""
 
-        # In a cluster, all services run in other processes, and `services` is empty (decision 0058). The
-        # registry here still records the addresses of all of them.
-        self._loop = asyncio.get_running_loop()
-        self.stacks = Stacks(
-            self._loop,
-            lambda: plane.link,
-            plane.send,
-            lambda vpc_id, ip: plane.path_to(vpc_id, IPv4Address(ip)),
-            # The stacks also reject the packets for which BPF finds no backend of an endpoint or Service.
-            answers_everywhere=True,
-        )
-        dns_cache = plane.dns_cache if plane.settings.kernel_dns_cache else None
-        self.registry = Registry(
-            plane, self.stacks.get, kernel_dns_cache=dns_cache, name_grants=plane.name_grants
-        )
-        self.host = ServiceManager(self.registry, services, self.view)
+        self.addresses = AddressTable(plane, lambda: self.view)
+        self.collectors: Collectors = {}
+        """The functions that return the metrics of the daemon's parts, by a name for each part."""
 
         self.keeper = RuleKeeper()
         self.problems = self.keeper.problems
         """The current failures to write rules and routes, by readiness check. `restore` retries."""
 
         self.identities = PodIdentities(plane.path_of)
-        self.workers = Workers(
-            plane,
-            self.registry,
-            lambda: self.view,
-            [service.name for service in services],
-            self.identities,
-            self.keeper,
-        )
+        self.workers = Workers(plane, self.addresses, lambda: self.view, self.identities, self.keeper)
 
         self._lock = HandoverLock()
         self._syncing = asyncio.Lock()
         in_host_netns = partial(_in_host_netns, host_netns) if host else None
-        self._writer = MapWriter(plane, self.registry, in_host_netns, self._lock.hand_over, self.keeper)
+        self._writer = MapWriter(
+            plane, self.addresses, self.collectors, in_host_netns, self._lock.hand_over, self.keeper
+        )
         self._deferred_write_tasks: dict[str, asyncio.Task[None]] = {}
         """The task that writes each tenant's backlog of BPF map entries, by tenant (see
         `charged.tenant`).
@@ -121,8 +100,8 @@ class Node:
         self._host_network = HostNetwork(plane, host, host_netns, self.keeper)
         self.firewall_drops = self._host_network.drops
 
-        plane.on_path_removed = self._path_removed
-        plane.start(self._loop, self._receiver)
+        plane.on_path_removed = lambda path: self.workers.path_removed(path.ifindex)
+        plane.start(asyncio.get_running_loop())
 
     def feature(self, kind: type[_F]) -> _F:
         return next(feature for feature in self.features if isinstance(feature, kind))
@@ -143,7 +122,6 @@ class Node:
         """
         # Other changes may borrow `_lock` between the steps, so a second lock keeps resyncs apart.
         async with self._syncing, self._lock:
-            is_periodic_resync = self.has_synced and view is self.view
             self.view = view
             self._used_vpcs = change_impact.UsedVpcs(view)
             for nic in list(view.all(Nic).values()):
@@ -166,12 +144,7 @@ class Node:
             with postponed(PlaneError, errors):
                 await self._host_network.set_probed(probed)
 
-            if is_periodic_resync:
-                # In steps, so that a new Pod does not wait for all Subnets.
-                await self._update_services(self.host.subnets)
-            else:
-                await self.host.update(view)
-            self.stacks.keep(self.view.vpc_by_id.keys())
+            self.addresses.update_refused()
             await self.workers.sync()
 
             self.has_synced = True
@@ -189,8 +162,6 @@ class Node:
             old = self.view.put(item)
             has_changed = old != item
             versions = [old, item] if has_changed and old is not None else [item]
-            if has_changed:
-                self._notify_services(versions)
 
             try:
                 await self._apply_change(versions, is_new=has_changed)
@@ -206,7 +177,6 @@ class Node:
         async with self._lock:
             old = self.view.remove(item)
             if old is not None:
-                self._notify_services([old])
                 if isinstance(old, Item):  # the kinds of which worker processes keep a copy
                     self.workers.remove(old)
                 await self._apply_change([old])
@@ -214,7 +184,6 @@ class Node:
     def set_namespaces(self, names: frozenset[str]) -> None:
         if names != self.view.namespaces:
             self.view.namespaces = names
-            self.host.view_changed(set(self.view.vpcs.values()))
             self.workers.set_namespaces(names)
 
     @uninterrupted
@@ -224,9 +193,7 @@ class Node:
         """
         async with self._lock:
             self.view.tenancy = tenancy
-            self.host.view_changed(set(self.view.vpcs.values()))
             self.workers.set_tenancy(tenancy)
-            await self._update_services(self.host.subnets)
 
     @uninterrupted
     async def attach(self, nic: Nic) -> None:
@@ -275,14 +242,8 @@ class Node:
         """
         return self.view.all(type(item)).get(name_of(item)) == item
 
-    def _notify_services(self, versions: Sequence[Named]) -> None:
-        """Notify services of a change. `versions` has the object before and after it, where those exist."""
-        vpcs = change_impact.vpcs(self.view, versions)
-        if vpcs:
-            self.host.view_changed(vpcs)
-
     async def _apply_change(self, versions: Sequence[Named], *, is_new: bool = True) -> None:
-        """Apply the change of one object to the BPF maps, the services' listeners and the host network.
+        """Apply the change of one object to the BPF maps and the host network.
 
         `versions` has the object before and after the change, where those exist. `is_new` is False if the
         object has not changed, as in a retry. Raises PlaneError.
@@ -295,29 +256,15 @@ class Node:
         obsolete = await self._writer.write(self.view, versions, toggled_vpcs, errors, is_new=is_new)
         self._start_deferred_writes()  # the affected entries of other tenants follow in the background
 
-        # This starts and stops services in the affected Subnets. A running service needs its map entries, so
-        # it comes after the new ones are written, and before the obsolete ones are erased.
-        await self._update_services(change_impact.subnets(self.view, versions, toggled_vpcs))
+        self.addresses.update_refused(change_impact.subnets(self.view, versions, toggled_vpcs))
         await self._writer.erase(obsolete)
 
-        if any(isinstance(item, Vpc) for item in versions):
-            self.stacks.keep(self.view.vpc_by_id.keys())  # this closes the stack of a deleted VPC
         if any(isinstance(item, Item) and self._host_network.depends_on(item) for item in versions):
             with postponed(PlaneError, errors):
                 await self._host_network.update(self.view, changed=versions)
 
         if errors:
             raise errors[0]
-
-    async def _update_services(self, subnets: Collection[str]) -> None:
-        """Start and stop the services of these Subnets to match the view. Other changes run
-        between batches.
-        """
-        names = sorted(subnets)
-        for start in range(0, len(names), change_impact.SUBNETS_AT_ONCE):
-            if start:
-                await self._lock.hand_over()
-            await self.host.update(self.view, names[start : start + change_impact.SUBNETS_AT_ONCE])
 
     def _start_deferred_writes(self) -> None:
         for tenant in self._writer.backlog.keys() - self._deferred_write_tasks.keys():
@@ -342,14 +289,11 @@ class Node:
         services_tap = built_in.tap_name if built_in else ""
         return {
             "pid": os.getpid(),
-            "servicesPid": built_in.pid if built_in else os.getpid(),
+            "servicesPid": built_in.pid if built_in else 0,
             "tap": services_tap or self.plane.settings.tap_name,
             "vpcs": [{"name": v.name, "vpcID": v.vpc_id} for v in self.view.vpcs.values()],
             "subnets": [_subnet_row(subnet) for subnet in self.view.subnets.values()],
-            "services": sorted(
-                [*self.host.report.rows(), *await self.workers.status()],
-                key=lambda row: (row["service"], row["subnet"]),
-            ),
+            "services": sorted(await self.workers.status(), key=lambda row: (row["service"], row["subnet"])),
             "workers": self.workers.rows(),
             "clusterServices": [
                 {"namespace": s.namespace, "name": s.name, "vpc": s.vpc, "clusterIP": str(s.cluster_ip)}
@@ -357,22 +301,12 @@ class Node:
             ],
         }
 
-    def _receiver(self, vpc_id: int) -> StackInput | None:
-        stack = self.stacks.find(vpc_id)
-        if stack is None and vpc_id in self.view.vpc_by_id:
-            return self.stacks.get(vpc_id)
-        return stack
-
-    def _path_removed(self, path: ReturnPath) -> None:
-        self.stacks.path_removed(path)
-        self.workers.path_removed(path.ifindex)
-
     # Shutdown
 
     async def close(self, *, keep_kernel_state: bool = False, keep_workers: bool = False) -> None:
-        """Unbind services, reset connections and close the packet plane. Steps that fail are logged.
+        """Stop the processes of services and close the packet plane. Steps that fail are logged.
 
-        `keep_kernel_state` leaves the TAP, maps and filters for the next process. `keep_workers` also leaves
+        `keep_kernel_state` leaves the maps and filters for the next process. `keep_workers` also leaves
         the processes of services running.
         """
         self.keeper.close()
@@ -380,6 +314,7 @@ class Node:
             task.cancel()
         await asyncio.gather(*self._deferred_write_tasks.values(), return_exceptions=True)
 
+        self.addresses.forget_refused()
         if keep_kernel_state:
             self.plane.keep_bindings()
         if keep_workers:
@@ -387,10 +322,6 @@ class Node:
         else:
             await self.workers.close(keep_rules=keep_kernel_state)
 
-        await attempt("stop the services", self.host.close())
-        await attempt("unbind the remaining listeners", self.registry.close())
-        await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
-        self.stacks.close()
         await attempt("close the packet plane", self._close_plane(keep_kernel_state))
 
     async def _close_plane(self, keep_kernel_state: bool) -> None:

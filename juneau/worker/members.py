@@ -11,9 +11,8 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address
 from typing import Final
 
-from juneau.model.addressing import InstalledService, service_mac
+from juneau.model.addressing import InstalledService
 from juneau.model.cluster import Subnet
-from juneau.model.ids import Mac
 from juneau.services.framework import (
     FIRST_FOREIGN_ID,
     NotRunningYet,
@@ -92,8 +91,3 @@ def claim_of(
 def address_of(service: VirtualService, subnet: Subnet) -> IPv4Address | None:
     """Return the service's address in the Subnet, or None if it has none there."""
     return service._juneau_address(subnet)
-
-
-def mac_of(subnet: Subnet, ip: IPv4Address) -> Mac:
-    """Return the MAC for a service's address `ip` in the Subnet."""
-    return service_mac(subnet.vpc, subnet.name, int(ip) - int(subnet.cidr.network_address))

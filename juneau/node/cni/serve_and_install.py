@@ -44,7 +44,7 @@ class CniService:
     def report_to(self, node: Node) -> None:
         """Show the problems of the installation in the node's Events and metrics."""
         self._installer.warn = partial(node.events.warn, self._node_key)
-        node.registry.metrics.collectors["cni"] = self._families
+        node.collectors["cni"] = self._families
 
     def _families(self) -> list[Family]:
         text = "Times that another program has removed juneau's CNI configuration."

@@ -30,7 +30,7 @@ class ApiServer(Feature[str]):
     def __init__(self, context: FeatureContext) -> None:
         super().__init__(context)
         self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "api_server", "the API server", ("vpc",))
-        self.registry.metrics.collectors["api server"] = self._traffic.families
+        self.collectors["api server"] = self._traffic.families
 
     def keys(self, view: ClusterView, item: Vpc) -> Iterator[str]:
         if item.api_server:

@@ -72,7 +72,7 @@ class BandwidthLimits(Feature[_Key]):
         """For each key that has entries, its Vpc's bit of `PlaneConfig.limited_vpcs`."""
         self._key_count_by_bit: Counter[int] = Counter()
         self._vpcs: Mapping[int, Vpc] = {}
-        self.registry.metrics.collectors["bandwidth"] = self._families
+        self.collectors["bandwidth"] = self._families
 
     def keys(self, view: ClusterView, item: Vpc | LimitedPod) -> Iterator[_Key]:
         if item.bandwidth != UNLIMITED:

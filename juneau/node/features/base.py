@@ -24,9 +24,10 @@ from juneau.packetplane import RouteEntry
 from juneau.packetplane.maps.map_entries import MapEntry
 
 if TYPE_CHECKING:  # commands that only build a view start faster without these imports
+    from juneau.node.address_table import AddressTable
     from juneau.node.networking.rule_keeper import RuleKeeper
     from juneau.packetplane.plane import PacketPlane
-    from juneau.worker.host.registry import Registry
+    from juneau.services.metrics import Collectors
 
 _K = TypeVar("_K", bound=Hashable)
 _V = TypeVar("_V")
@@ -74,7 +75,9 @@ class FeatureContext(NamedTuple):
     """The components of a node that its features use."""
 
     plane: PacketPlane
-    registry: Registry
+    addresses: AddressTable
+    collectors: Collectors
+    """The functions that return the node's metrics. A feature adds its own."""
     in_host_netns: HostNetnsRunner | None
     """Runs work in the host's network namespace. It is None if the node has no link to the host network."""
     features: Sequence[Feature[Any]]
@@ -109,7 +112,13 @@ class Feature(Generic[_K]):
     """
 
     def __init__(self, context: FeatureContext) -> None:
-        self.plane, self.registry, self.in_host_netns, self.features, self.events, self.keeper = context
+        self.plane = context.plane
+        self.addresses = context.addresses
+        self.collectors = context.collectors
+        self.in_host_netns = context.in_host_netns
+        self.features = context.features
+        self.events = context.events
+        self.keeper = context.keeper
 
     # Maps
 

@@ -31,6 +31,7 @@ from juneau.base.asyncio_helpers import postponed
 from juneau.model.cluster import ClusterView
 from juneau.model.index import Named, name_of
 from juneau.node import charged
+from juneau.node.address_table import AddressTable
 from juneau.node.features.base import Feature, FeatureContext, HostNetnsRunner
 from juneau.node.features.object_dependency_index import EntryOwner
 from juneau.node.features.registry import FEATURES
@@ -44,7 +45,7 @@ from juneau.packetplane.maps.entry_ownership import BATCH, MapFull
 from juneau.packetplane.maps.map_entries import MapEntry, OwnedEntries
 from juneau.packetplane.maps.reconciler import UNCHANGED
 from juneau.packetplane.plane import PacketPlane
-from juneau.worker.host.registry import Registry
+from juneau.services.metrics import Collectors
 
 log = logging.getLogger(__name__)
 
@@ -66,19 +67,20 @@ class MapWriter:
     def __init__(
         self,
         plane: PacketPlane,
-        registry: Registry,
+        addresses: AddressTable,
+        collectors: Collectors,
         in_host_netns: HostNetnsRunner | None,
         hand_over: HandOver = lambda: asyncio.sleep(0),
         keeper: RuleKeeper | None = None,
     ) -> None:
         """`hand_over` is awaited between steps of long work, so that other changes get the node's lock."""
         self._plane = plane
-        self._registry = registry
+        self._addresses = addresses
         self._hand_over = hand_over
         self.events = NodeEvents()
         self.features: list[Feature[Any]] = []
         context = FeatureContext(
-            plane, registry, in_host_netns, self.features, self.events, keeper or RuleKeeper()
+            plane, addresses, collectors, in_host_netns, self.features, self.events, keeper or RuleKeeper()
         )
         self.features += [feature(context) for feature in FEATURES]
         self.backlog: dict[str, dict[EntryOwner, None]] = {}
@@ -153,7 +155,7 @@ class MapWriter:
         nics = _with_changes(nics, before, set(view.all(Nic).values()))
         owned: Iterable[OwnedEntries] = made.items()
         with postponed(PlaneError, failed):
-            await asyncio.to_thread(self._plane.resync, owned, nics, self._registry.bound)
+            await asyncio.to_thread(self._plane.resync, owned, nics, self._addresses.bound)
         self._note_lost()
         for feature, of_one in zip(self.features, keys, strict=True):
             with postponed(PlaneError, failed):

@@ -128,7 +128,7 @@ class Gateways(Feature[int]):
     def __init__(self, context: FeatureContext) -> None:
         super().__init__(context)
         self._gateways: Collection[Gateway] = ()
-        self.registry.metrics.collectors["gateways"] = self._families
+        self.collectors["gateways"] = self._families
 
     def keys(self, view: ClusterView, item: Named) -> Iterator[int]:
         if isinstance(item, Gateway) or egress_destinations.depends_on(item):

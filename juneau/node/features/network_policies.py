@@ -98,7 +98,7 @@ class Policies(Feature[_Key]):
         self._reach = ReachableVpcs()
         self.rule_sets = RuleSets(self._reach.track)
         self._backends = ExportedBackends(self.rule_sets.count_backend)
-        self.registry.metrics.collectors["policies"] = self._families
+        self.collectors["policies"] = self._families
 
     async def apply_change(self, view: ClusterView, versions: Sequence[Named]) -> list[_Key]:
         self._reach.view = view

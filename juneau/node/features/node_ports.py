@@ -233,7 +233,7 @@ class NodePorts(PerServiceFeature):
         self._cluster_ips = ClusterIpElements(self._dnat) if self._dnat else None
         labels = ("vpc", "namespace", "service", "node_port")
         self._traffic = nat_flow_metrics.FlowMetrics(self.plane, "node_port", "a node port of a Vpc", labels)
-        self.registry.metrics.collectors["node ports"] = self._traffic.families
+        self.collectors["node ports"] = self._traffic.families
 
     def keys(
         self, view: ClusterView, item: NodePortSpec | ClusterIpRequest | ClusterPorts | Service

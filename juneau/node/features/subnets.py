@@ -62,8 +62,8 @@ def _nat_source(attachment: res.ServiceNATAttachment, *_: object) -> NatSource |
 
 
 class Subnets(Feature[int]):
-    """Writes each Subnet's map entries, with its CIDR, gateway and route table, and binds its gateway address
-    in the VPC's stack. The key is the Subnet's VNI.
+    """Writes each Subnet's map entries, with its CIDR, gateway and route table, and those of its gateway
+    address. The key is the Subnet's VNI.
     """
 
     kinds = (
@@ -98,17 +98,17 @@ class Subnets(Feature[int]):
         )
 
     async def after_write(self, view: ClusterView, keys: Collection[int], *, is_all: bool) -> None:
-        """Bind the gateway address of each Subnet in `keys`, so that its VPC's TCP/IP stack replies there.
-        Unbind those of Subnets that are deleted or unused on this node.
+        """Point the gateway address of each Subnet in `keys` to the process of the built-in services, which
+        replies there. Remove those of Subnets that are deleted or unused on this node.
         """
         failed: list[PlaneError] = []
-        gone = self.registry.gateways.keys() - set(keys) if is_all else ()
+        gone = self.addresses.gateways.keys() - set(keys) if is_all else ()
         async for vni in paced([*gone, *keys]):
             subnet = view.subnet_by_vni.get(vni)
             with postponed(PlaneError, failed):
                 if subnet is not None and subnet.vpc in view.vpcs and view.uses(subnet.vpc):
-                    self.registry.set_gateway(Vip(view.tenant(subnet), subnet.gateway, subnet.gateway_mac))
+                    self.addresses.set_gateway(Vip(view.tenant(subnet), subnet.gateway, subnet.gateway_mac))
                 else:
-                    self.registry.remove_gateway(vni)
+                    self.addresses.remove_gateway(vni)
         if failed:
             raise failed[0]

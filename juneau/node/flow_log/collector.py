@@ -59,7 +59,7 @@ async def write_drained_records(node: Node) -> None:
     built_in = node.workers.built_in
     if built_in is not None:
         await built_in.fetch_flow_reports()
-    records = node.registry.flow_reports.take_records()
+    records = node.workers.flow_reports.take_records()
     if records:
         to = output.Output(_STDOUT)
         to.start([line for each in records.items() for line in output.lines(node.view.node, *each)])
@@ -128,7 +128,7 @@ class Collector:
         built_in = self._node.workers.built_in
         if self._modes.has_logged and built_in is not None:
             await built_in.fetch_flow_reports()
-        for vpc, records in self._node.registry.flow_reports.take_records().items():
+        for vpc, records in self._node.workers.flow_reports.take_records().items():
             self._pending[vpc].skipped += records.skipped
             async for flow, totals in paced(records.flows.items()):
                 pod = None if flow.pod else self._pods.by_address.get((vpc, flow.source))

@@ -24,7 +24,6 @@ from juneau.netstack.wire.pcapng import LINKTYPE_ETHERNET, LINKTYPE_RAW
 from juneau.node.workers.channel_to_worker import CaptureSink
 
 if TYPE_CHECKING:
-    from juneau.netstack.aio import AsyncStack
     from juneau.node.node import Node
 
 QUEUE_BYTES: Final = 16 << 20
@@ -152,7 +151,6 @@ class Captures:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._readers: dict[str, CaptureReader] = {}
-        self._node.stacks.on_new = self._on_stack
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         key = secrets.token_hex(8)
@@ -228,18 +226,13 @@ class Captures:
     # Observers
 
     def _observe(self) -> None:
-        """Observe the stacks, workers and packet plane only while there is a reader, because it costs time.
+        """Observe the workers and the packet plane only while there is a reader, because it costs time.
         Meanwhile DNS queries bypass the kernel cache, so that they are captured.
         """
         observer = self._see if self._readers else None
         self._node.plane.drop_observer = observer
         self._node.plane.dns_cache.set_bypass(observer is not None)
         self._node.workers.observe(CaptureSink(self._see, self._miss) if self._readers else None)
-        for _, stack in self._node.stacks:
-            stack.observe(observer)
-
-    def _on_stack(self, stack: AsyncStack) -> None:
-        stack.observe(self._see if self._readers else None)
 
     def _see(
         self, direction: Direction, pieces: tuple[Buffer, ...], path: Path, now: Micros, comment: str | None

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from juneau.base.time_slices import paced, run_paced
+from juneau.base.time_slices import paced
 from juneau.model.ids import TenantId
 from juneau.services.metrics import Labels
 
@@ -36,7 +36,7 @@ async def count(node: Node) -> NodeCounters:
     stacks: defaultdict[int, Counter[str]] = defaultdict(Counter)
     services: defaultdict[Labels, Counter[str]] = defaultdict(Counter)
     busy_us: dict[tuple[str, int], int] = {}
-    durations = dict(node.registry.metrics.request_durations)  # a lab may run a package in the daemon
+    durations: dict[str, Mapping[str, int]] = {}
 
     # The counters of the processes of services.
     of_workers = await node.workers.counters()
@@ -51,13 +51,6 @@ async def count(node: Node) -> NodeCounters:
             busy_us[service, vpc_id] = events["us"]
         else:
             stacks[vpc_id].update(events)
-
-    # Those of this process. The queries that BPF has answered from its cache count for the DNS service.
-    async for vpc_id, stack in paced(node.stacks):
-        stacks[vpc_id].update(stack.stack.counters.snapshot())
-    await run_paced(node.plane.dns_cache.report_hits())
-    async for labels, counts in paced(node.registry.metrics.snapshot().items()):
-        services[labels].update(counts)
 
     # Those of the kernel: BPF, the TAPs' queues and nftables.
     dropped = node.plane.drops()

@@ -69,13 +69,12 @@ class Health:
         }
 
     def _why_unread(self) -> str:
-        plane = self._node.plane
         built_in = self._node.workers.built_in
-        if built_in is not None:
-            if built_in.serving:
-                return ""
-            return built_in.problem or "the built-in services are starting"
-        return "" if plane.is_reading else f"{plane.settings.tap_name} cannot be read (see the log)"
+        if built_in is None:
+            return "the built-in services are not started"
+        if built_in.serving:
+            return ""
+        return built_in.problem or "the built-in services are starting"
 
     def live(self) -> Checks:
         lag_s = self.lag_s

@@ -76,7 +76,7 @@ async def _own_text(node: Node, health: Health) -> bytes:
         *[family async for family in _of_applications(node.view, counted)],
         *[family async for family in _of_services(rows)],
         *await vpc_endpoint_traffic.families(node),
-        *(family for collect in node.registry.metrics.collectors.values() for family in collect()),
+        *(family for collect in node.collectors.values() for family in collect()),
         *(await node.workers.built_in.families() if node.workers.built_in else ()),
         *(_of_process(node.workers.built_in.pid) if node.workers.built_in else ()),
     ]

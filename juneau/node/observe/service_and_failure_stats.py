@@ -10,7 +10,6 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
-from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from juneau.base.time_slices import paced
@@ -23,7 +22,6 @@ from juneau.node.observe.health import Health
 from juneau.services import http_metrics
 from juneau.services.metrics import Labels
 from juneau.supervision.cpu_aware_timeouts import cpu_seconds
-from juneau.worker.process import connections
 from juneau.worker_protocol.status import NOT_READY, Status
 
 Row: TypeAlias = dict[str, Any]
@@ -60,6 +58,13 @@ def names(view: ClusterView, subnet_id: int) -> tuple[str, str]:
     return (subnet.vpc, subnet.name) if subnet else ("", "")
 
 
+async def worker_rows(node: Node, what: str) -> AsyncIterator[Any]:
+    """Yield the rows that the workers return for the request `what`, such as "conns" or "listeners"."""
+    for rows in (await node.workers.ask(what)).values():
+        async for row in paced(rows or ()):
+            yield row
+
+
 def requests(service: str, events: Mapping[str, int]) -> int:
     return sum(events.get(event, 0) for event in _REQUESTS.get(service, ARRIVALS))
 
@@ -72,7 +77,7 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
     """
     rows: dict[tuple[str, str], Row] = {}
     opened, of_workers = await asyncio.gather(_open_connections(node), node.workers.status())
-    async for found in paced(chain(node.host.report.rows(), of_workers)):
+    async for found in paced(of_workers):
         if not isinstance(found, dict):
             continue  # a worker runs third-party code, and may send any JSON
         service, vpc, subnet, listener, error = (str(found.get(field, "")) for field in Status._fields)
@@ -116,7 +121,7 @@ def _events(view: ClusterView, counted: NodeCounters, service: str, name: str) -
 
 async def _open_connections(node: Node) -> Counter[tuple[str, str]]:
     found: Counter[tuple[str, str]] = Counter()
-    async for row in connections.with_workers(node, "open", connections.open_counts(node)):
+    async for row in worker_rows(node, "open"):
         match row:
             case (str(service), int(subnet_id), int(number)) if 0 < number < 1 << 32:
                 found[service, names(node.view, subnet_id)[1]] += number
@@ -158,7 +163,7 @@ async def page(node: Node, health: Health) -> AsyncIterator[tuple[str, Row]]:
     }
     yield "node", whole
 
-    async for row in connections.with_workers(node, "oldest", connections.oldest(node)):
+    async for row in worker_rows(node, "oldest"):
         # A worker runs third-party code, so skip a row that lacks the expected fields.
         match row:
             case {"send_queue": int(), "info": {"bytes_received": int(), "bytes_acked": int(), "rtt": int()}}:

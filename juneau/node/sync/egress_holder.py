@@ -35,7 +35,7 @@ class EgressHolder:
         """Each egress address at the last check, with None if the node did not hold it."""
         self._checked_ns = 0
         self._main_interface: str | None = None
-        node.registry.metrics.collectors["egress addresses"] = self._families
+        node.collectors["egress addresses"] = self._families
 
     async def run(self) -> None:
         """Check the node's addresses until cancelled. It sleeps while the cluster has no egress address."""

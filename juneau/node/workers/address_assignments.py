@@ -18,15 +18,15 @@ A change here must keep these rules:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import ServiceSpec, Vip
+from juneau.node.address_table import AddressTable, AddressTaken, AssignmentError, SubnetAddress
 from juneau.services.framework import FIRST_FOREIGN_ID
-from juneau.worker.host.registry import AlreadyBound, BindError, Registry
 
 log = logging.getLogger(__name__)
 
@@ -34,11 +34,9 @@ _DEFAULT_TAP: Final = 0
 """The value that is used instead of a TAP's ifindex to mean the default TAP, which the built-in services
 read.
 """
-_SubnetAddress: TypeAlias = tuple[int, IPv4Address]
-"""A Subnet's id and an address in that Subnet."""
 
 
-class _NotReserved(BindError):
+class _NotReserved(AssignmentError):
     """The Subnet's status does not give the address to one of the worker's services. It may do so later."""
 
 
@@ -51,12 +49,12 @@ class _Assignment(NamedTuple):
 class AddressAssignments:
     """The addresses and ports of one worker.
 
-    During a longer outage of the worker, they point to the default TAP, whose stacks refuse connections.
+    Between `pause` and `finish`, they point to the default TAP, whose stacks refuse connections.
     """
 
     def __init__(
         self,
-        registry: Registry,
+        table: AddressTable,
         view: Callable[[], ClusterView],
         worker: str,
         tap: int,
@@ -78,14 +76,14 @@ class AddressAssignments:
         """A callback that gets a virtual address just before it is pointed to this worker's own TAP. It is
         not called for an address that is taken from another worker.
         """
-        self._registry = registry
+        self._table = table
         self._view = view
         self._worker = worker
         self._tap = tap
         self._own_tap = tap
-        self._assignments: dict[_SubnetAddress, _Assignment] = {}
+        self._assignments: dict[SubnetAddress, _Assignment] = {}
         self._peers = peers
-        self._waiting: dict[_SubnetAddress, _Assignment] = {}
+        self._waiting: dict[SubnetAddress, _Assignment] = {}
         """The requests for addresses that another process holds, or that the Subnet has not reserved yet."""
         self._unconfirmed: set[Vip | ServiceSpec] = set()
         """The assignments of an earlier process that the current one has not requested yet."""
@@ -106,10 +104,10 @@ class AddressAssignments:
             if vni in subnets
         }
 
-    def _why_waiting(self, key: _SubnetAddress) -> str:
+    def _why_waiting(self, key: SubnetAddress) -> str:
         try:
             self._check(self._waiting[key].vip)
-        except BindError as error:
+        except AssignmentError as error:
             return str(error)
         return self._clash(key)
 
@@ -123,7 +121,7 @@ class AddressAssignments:
     def assign(self, requested: Vip | ServiceSpec) -> None:
         """Assign a virtual address to the worker, or a port of an address that it has.
 
-        Raises BindError if the worker may not have it now. If the address is only not reserved yet or held by
+        Raises AssignmentError if the worker may not have it now. If the address is only not reserved yet or held by
         another worker, the request is also kept, to be granted later.
         """
         self._unconfirmed.discard(requested)
@@ -136,17 +134,17 @@ class AddressAssignments:
         key = requested.tenant.subnet_id, requested.addr.ip
         assignment = self._assignments.get(key) or self._waiting.get(key)
         if assignment is None or assignment.vip.tenant != requested.tenant:
-            raise BindError(f"{requested.addr}: the address is not assigned")
+            raise AssignmentError(f"{requested.addr}: the address is not assigned")
         if requested.service_id < FIRST_FOREIGN_ID and not self.is_built_in:
-            raise BindError(f"service id {requested.service_id}, allowed {FIRST_FOREIGN_ID} and up")
+            raise AssignmentError(f"service id {requested.service_id}, allowed {FIRST_FOREIGN_ID} and up")
         if key in self._assignments:
-            self._registry.program(requested._replace(tap=self._tap))
+            self._table.add_port(requested._replace(tap=self._tap))
         replaced = {spec for spec in assignment.specs if spec.addr == requested.addr}
         self._unconfirmed -= replaced
         assignment.specs.difference_update(replaced)
         assignment.specs.add(requested)
         if key in self._waiting:
-            raise BindError(f"{requested.addr}: the address is not assigned")
+            raise AssignmentError(f"{requested.addr}: the address is not assigned")
 
     def _assign_address(self, requested: Vip) -> None:
         key = requested.tenant.subnet_id, requested.ip
@@ -159,7 +157,7 @@ class AddressAssignments:
             raise
         self._take(key, assignment)
 
-    def _wait(self, key: _SubnetAddress, assignment: _Assignment) -> None:
+    def _wait(self, key: SubnetAddress, assignment: _Assignment) -> None:
         """Keep a request until the Subnet reserves the address, because the worker does not repeat it. If the
         worker holds the address now, it is released.
         """
@@ -170,40 +168,40 @@ class AddressAssignments:
     def _precedence(self) -> tuple[bool, str]:
         return not self.is_built_in, self._worker
 
-    def _take(self, key: _SubnetAddress, assignment: _Assignment) -> None:
+    def _take(self, key: SubnetAddress, assignment: _Assignment) -> None:
         holder = self._holder(key)
         if holder is not None and holder._precedence > self._precedence:
             holder._waiting[key] = holder._release(key)
         elif holder is None and self._tap != _DEFAULT_TAP:
             self.before_move(assignment.vip._replace(tap=self._tap))
         try:
-            self._registry.assign(assignment.vip._replace(tap=self._tap), self._worker)
-        except AlreadyBound:
+            self._table.assign(assignment.vip._replace(tap=self._tap), self._worker)
+        except AddressTaken:
             self._waiting[key] = assignment
-            raise AlreadyBound(self._clash(key)) from None
+            raise AddressTaken(self._clash(key)) from None
         self._assignments[key] = assignment
         if self._waiting.pop(key, None) is not None:
             for spec in assignment.specs:
-                self._registry.program(spec._replace(tap=self._tap))
+                self._table.add_port(spec._replace(tap=self._tap))
         if holder is not None:
             log.error("worker %s: %s", holder._worker, holder._clash(key))
 
-    def _release(self, key: _SubnetAddress) -> _Assignment:
+    def _release(self, key: SubnetAddress) -> _Assignment:
         assignment = self._assignments.pop(key)
         for spec in assignment.specs:
-            self._registry.unprogram(spec)
-        self._registry.unassign(assignment.vip, self._worker)
+            self._table.remove_port(spec)
+        self._table.unassign(assignment.vip, self._worker)
         return assignment
 
-    def _holder(self, key: _SubnetAddress) -> AddressAssignments | None:
+    def _holder(self, key: SubnetAddress) -> AddressAssignments | None:
         return next((peer for peer in self._peers if peer is not self and key in peer._assignments), None)
 
-    def _clash(self, key: _SubnetAddress) -> str:
+    def _clash(self, key: SubnetAddress) -> str:
         subnet = self._view().subnet_by_vni.get(key[0])
         ip = key[1]
         names = [name for name, address in (subnet.services if subnet else ()) if address == ip]
         holder = self._holder(key)
-        owner = "the built-in services" if holder and holder.is_built_in else self._registry.owner(*key)
+        owner = "the built-in services" if holder and holder.is_built_in else self._table.owner(key)
         return (
             f"services {' and '.join(names)} ask for {ip}, which belongs to {owner} (choose another offset)"
         )
@@ -218,7 +216,7 @@ class AddressAssignments:
                 self._waiting[key].specs.discard(requested)
             elif key in self._assignments and requested in self._assignments[key].specs:
                 self._assignments[key].specs.discard(requested)
-                self._registry.unprogram(requested)
+                self._table.remove_port(requested)
             return
         key = requested.tenant.subnet_id, requested.ip
         if key in self._waiting and self._waiting[key].vip == requested:
@@ -227,12 +225,12 @@ class AddressAssignments:
             self._release(key)
             self._pass_on(key)
 
-    def _pass_on(self, key: _SubnetAddress) -> None:
+    def _pass_on(self, key: SubnetAddress) -> None:
         for peer in sorted((p for p in self._peers if key in p._waiting), key=lambda p: p._precedence):
             peer._retry(key)
 
-    def _retry(self, key: _SubnetAddress) -> None:
-        with suppress(BindError):  # it goes on waiting
+    def _retry(self, key: SubnetAddress) -> None:
+        with suppress(AssignmentError):  # it goes on waiting
             self._check(self._waiting[key].vip)
             self._take(key, self._waiting[key])
 
@@ -254,7 +252,7 @@ class AddressAssignments:
         view = self._view()
         subnet = view.subnet_by_vni.get(vip.tenant.subnet_id)
         if subnet is None or subnet.vpc not in view.vpcs or view.tenant(subnet) != vip.tenant:
-            raise BindError(f"{vip.ip}: there is no Subnet {vip.tenant}")
+            raise AssignmentError(f"{vip.ip}: there is no Subnet {vip.tenant}")
         if self.is_built_in:
             return
         if not any(name in self.services and ip == vip.ip for name, ip in self._reserved(subnet)):
@@ -282,7 +280,7 @@ class AddressAssignments:
                 except _NotReserved:
                     if not (keeps_disabled and self._is_unused(before.vni, ip)):
                         self._wait((before.vni, ip), assignment)
-                except BindError:
+                except AssignmentError:
                     self.unassign(assignment.vip)
 
     def _is_unused(self, vni: int, ip: IPv4Address) -> bool:
@@ -309,20 +307,35 @@ class AddressAssignments:
 
     def finish(self) -> None:
         """Release the assignments that the new process has not requested since `begin`, and point the others
-        to the worker's own TAP.
+        to the worker's own TAP. This ends a `pause`.
         """
+        self._table.stop_refusing(self._worker)
         for requested in self._unconfirmed:
             self.unassign(requested)
         self._unconfirmed = set()
         self._point(self._own_tap)
 
     def pause(self) -> None:
-        """Point the worker's addresses to the default TAP, whose stacks refuse connections, until the worker
-        serves again.
+        """Point the addresses of `services` to the default TAP, whose stacks refuse connections, until
+        `finish`. That includes those which no process has requested, and those of Subnets that appear later.
+
+        Call it again after a change of `services` or `link_local`.
         """
         self._point(_DEFAULT_TAP)
+        self._table.start_refusing(self._worker, self._addresses_in)
+
+    def _addresses_in(self, subnet: Subnet) -> Iterator[Vip]:
+        """Yield the addresses that a Subnet reserves for `services`, with the MACs that a process will
+        request, so that the clients' ARP caches stay valid.
+        """
+        view = self._view()
+        for name, ip in self._reserved(subnet):
+            in_subnet = subnet.address_of(name)
+            if name in self.services and in_subnet and (subnet.vpc, in_subnet) not in view.pods_by_vpc_ip:
+                yield Vip(view.tenant(subnet), ip, subnet.service_mac(in_subnet), _DEFAULT_TAP)
 
     def clear(self) -> None:
+        self._table.stop_refusing(self._worker)
         self._waiting.clear()
         for assignment in list(self._assignments.values()):
             self.unassign(assignment.vip)
@@ -333,8 +346,8 @@ class AddressAssignments:
         self._tap = tap
         for vip, specs in self._assignments.values():
             try:
-                self._registry.assign(vip._replace(tap=tap), self._worker)
+                self._table.assign(vip._replace(tap=tap), self._worker)
                 for spec in specs:
-                    self._registry.program(spec._replace(tap=tap))
-            except BindError as error:
+                    self._table.add_port(spec._replace(tap=tap))
+            except AssignmentError as error:
                 log.error("worker %s: %s", self._worker, error)

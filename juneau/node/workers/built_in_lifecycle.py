@@ -20,6 +20,7 @@ from typing import Any, Final
 from juneau.linux import unix_sockets
 from juneau.linux.libc import pidfd_open
 from juneau.model.ids import Vip
+from juneau.node.address_table import AssignmentError
 from juneau.node.workers import dns_self_test, egress_rules, orphan_process_discovery
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.child_process import AdoptedProcess
@@ -32,7 +33,6 @@ from juneau.packetplane.io import packet_socket
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family
 from juneau.supervision.settings import WorkerSettings
-from juneau.worker.host.registry import BindError
 from juneau.worker_protocol.messages import BuiltInConfig, FdCommand, Profile, WorkerConfig, send_fds
 from juneau.worker_protocol.worker_metrics import MALFORMED, family_from_json
 
@@ -85,7 +85,7 @@ class BuiltInWorker(Worker):
             if self.serving is not None:
                 self.on_request(self.serving, request)
 
-    def _on_refused(self, process: ProcessHandle, request: Request, error: BindError) -> None:
+    def _on_refused(self, process: ProcessHandle, request: Request, error: AssignmentError) -> None:
         self._refused[request] = str(error)
 
     def _refusals(self) -> dict[tuple[str, str], str]:
@@ -123,7 +123,7 @@ class BuiltInWorker(Worker):
         """
         try:
             if self.serving is not None:
-                self._context.registry.flow_reports.merge(await self.call("flow reports"))
+                self._context.flow_reports.merge(await self.call("flow reports"))
         except (NoAnswer, *MALFORMED) as error:
             log.warning("read the flow records of the built-in services: %s (they are lost)", error)
 

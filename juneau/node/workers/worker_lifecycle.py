@@ -35,8 +35,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from juneau.model.cluster import ClusterView, Subnet
+from juneau.model.flow_reports import FlowReports
 from juneau.model.ids import Protocol, ServiceSpec
 from juneau.model.pod_identity import PodIdentity
+from juneau.node.address_table import AddressTable, AssignmentError
 from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.node.workers.channel_to_worker import CaptureSink
 from juneau.node.workers.metrics_reader import MetricsReader
@@ -53,7 +55,6 @@ from juneau.packetplane.plane import PacketPlane
 from juneau.services.limits import STOP_GRACE_S
 from juneau.services.packages import ServicePackage
 from juneau.supervision.settings import normalized
-from juneau.worker.host.registry import BindError, Registry
 from juneau.worker_protocol.messages import WorkerConfig
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,8 @@ class WorkerContext(NamedTuple):
     """What all workers of a node share."""
 
     plane: PacketPlane
-    registry: Registry
+    addresses: AddressTable
+    flow_reports: FlowReports
     view: Callable[[], ClusterView]
     claim: Callable[[ServicePackage, Iterable[str]], frozenset[str]]
     """A function that registers a package as the owner of the given service names, and returns those that it
@@ -120,7 +122,7 @@ class Worker:
         """
 
         self._assignments = AddressAssignments(
-            context.registry, context.view, self.name, 0, context.assignments
+            context.addresses, context.view, self.name, 0, context.assignments
         )
         self._assignments.link_local = dict(config.link_local)
         self._assignments.before_move = self._plane.handover.prepare_move
@@ -420,13 +422,13 @@ class Worker:
 
         try:
             self._assignments.assign(request)
-        except BindError as error:
+        except AssignmentError as error:
             self._on_refused(process, request, error)
             self.counters["worker.refused_addresses"] += 1
             if self.counters["worker.refused_addresses"] <= _MAX_LOGGED_REFUSALS:
                 log.error("worker %s: %s", self.name, error)
 
-    def _on_refused(self, process: ProcessHandle, request: Request, error: BindError) -> None:
+    def _on_refused(self, process: ProcessHandle, request: Request, error: AssignmentError) -> None:
         if not self._assignments.is_waiting(request):
             del process.requests[request]
 

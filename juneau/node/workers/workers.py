@@ -19,8 +19,10 @@ from typing import Any, Final, TypeVar
 from juneau.base.asyncio_helpers import attempt, first_of, in_thread
 from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Item, Subnet
+from juneau.model.flow_reports import FlowReports
 from juneau.model.pod_identity import PodIdentity
 from juneau.model.tenant_trust import Tenancy
+from juneau.node.address_table import AddressTable
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.nftables import Rules
 from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
@@ -35,7 +37,6 @@ from juneau.services.packages import BUILT_IN, ServicePackage
 from juneau.supervision import nameservers, state_directories
 from juneau.supervision.cpu_aware_timeouts import sleep_for
 from juneau.supervision.settings import TMP_MIB, Shard, WorkerSettings, normalized
-from juneau.worker.host.registry import Registry
 from juneau.worker_protocol import messages
 from juneau.worker_protocol.messages import Sandbox, WorkerConfig
 from juneau.worker_protocol.pod_identities import PodIdentities
@@ -68,31 +69,27 @@ class Workers:
     def __init__(
         self,
         plane: PacketPlane,
-        registry: Registry,
+        addresses: AddressTable,
         view: Callable[[], ClusterView],
-        own: Iterable[str],
         identities: PodIdentities,
         keeper: RuleKeeper,
     ) -> None:
-        """Prepare to supervise the processes that run services. None runs before `start`.
-
-        `own` has the names of the services that run in the daemon's own process.
-        """
+        """Prepare to supervise the processes that run services. None runs before `start`."""
         self._plane = plane
+        self.flow_reports = FlowReports()
+        """The flow log records that were fetched from the built-in services, and are not written yet."""
         self._context = WorkerContext(
-            plane, registry, view, self._claim, identities.by_ifindex, [], asyncio.Lock()
+            plane, addresses, self.flow_reports, view, self._claim, identities.by_ifindex, [], asyncio.Lock()
         )
         identities.on_change = self._identify
 
         self._workers: list[Worker] = []
         self.built_in: BuiltInWorker | None = None
-        """The worker of the built-in services, or None if they run in the daemon's own process."""
+        """The worker of the built-in services, or None before `start`."""
         self._synced = asyncio.Event()
         self._activation: asyncio.Task[None] | None = None
-        self._owners = dict.fromkeys(own, "")
-        """The name of the package that owns each service, by service name. It is "" for a service that runs
-        in the daemon's own process.
-        """
+        self._owners: dict[str, str] = {}
+        """The name of the package that owns each service, by service name."""
 
         self.rules: Rules | None = None
         """The nftables rules that block workers' access to the node, or None if they have not been written.

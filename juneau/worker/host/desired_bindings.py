@@ -109,7 +109,7 @@ def desired_bindings(
         # Record the service's addresses in this Subnet, even if it has no listener yet.
         vpcs[subnet.name] = vpc.name
         tenant = view.tenant(subnet)
-        mac = members.mac_of(subnet, ip)
+        mac = subnet.service_mac(ip)
         addresses[subnet.name] = (Vip(tenant, ip, mac),)
         if link_local is not None and link_local not in subnet.cidr:
             addresses[subnet.name] += (Vip(tenant, link_local, mac),)

@@ -1,9 +1,5 @@
 """`Registry` and its bindings: they open a port at a virtual address.
 
-Two kinds of process have a registry, and use different halves of it. A process of services opens ports, with
-`listen_tcp` and the like. The node daemon records which process has which address and port, with `assign` and
-`program`, and only its registry writes BPF maps (see `VipMaps`).
-
 The work is done in `port_table` and `vip_table`. Use a registry on one event loop only.
 """
 
@@ -166,14 +162,10 @@ class Registry:
         return self._vips.bound()
 
     async def close(self) -> None:
-        """Unregister all bindings, and stop answering for the gateways. Addresses that are assigned to
-        workers stay.
-        """
+        """Unregister all bindings."""
         await asyncio.gather(*(binding.unregister() for binding in self.bindings()))
-        for subnet_id in list(self.gateways):
-            self.remove_gateway(subnet_id)
 
-    # Ports of this process
+    # Ports
 
     async def listen_tcp(
         self,
@@ -322,7 +314,7 @@ class Registry:
             self.ports.program(port)
         return binding
 
-    # Addresses of this process
+    # Addresses
 
     def share_address(self, ip: IPv4Address) -> None:
         """Let several Subnets of one VPC bind the same ports at this address, which is a service's link-local
@@ -336,58 +328,6 @@ class Registry:
         Return a function that undoes this.
         """
         return self._vips.add_to_stack(vip)
-
-    @property
-    def gateways(self) -> Mapping[int, Vip]:
-        """The gateway address of each Subnet at which its VPC's stack answers pings, by Subnet id."""
-        return self._vips.gateways
-
-    def set_gateway(self, vip: Vip) -> None:
-        """Let the VPC's stack answer pings to `vip`, a Subnet's gateway address, which no interface has. It
-        replaces that Subnet's earlier gateway address.
-        """
-        self._vips.set_gateway(vip)
-
-    def remove_gateway(self, subnet_id: int) -> None:
-        """Stop answering pings to a Subnet's gateway. Do nothing if the stack does not answer them."""
-        self._vips.remove_gateway(subnet_id)
-
-    # In the node daemon: the addresses and ports that its processes of services have asked for
-
-    def assign(self, vip: Vip, worker: str) -> None:
-        """Assign a virtual address to the worker process named `worker`, which reads the TAP device
-        `vip.tap`.
-
-        A later call may change the TAP. Raises BindError if another process has the address, or the BPF maps
-        cannot be written.
-        """
-        self._vips.assign(vip, worker)
-
-    def unassign(self, vip: Vip, worker: str) -> None:
-        """Remove an address that `assign` has given to `worker`, also from the BPF maps. Do nothing if that
-        worker does not have it.
-        """
-        self._vips.unassign(vip, worker)
-
-    def owner(self, subnet_id: int, ip: IPv4Address) -> str:
-        """Return the process that serves an address, as text for messages: "the worker NAME" if the address
-        is assigned to one, and otherwise "the node daemon".
-        """
-        return self._vips.owner(subnet_id, ip)
-
-    def program(self, spec: ServiceSpec) -> None:
-        """Add the BPF map entry for a port at an address that is assigned to a worker process, so that the
-        port's flows are attributed to its service. Raises BindError if the map cannot be written.
-        """
-        try:
-            self._vips.program(spec)
-        except Exception as error:
-            self._vips.unprogram(spec)
-            raise BindError(str(error)) from error
-
-    def unprogram(self, spec: ServiceSpec) -> None:
-        """Remove the BPF map entry for a service's port. Do nothing if there is none."""
-        self._vips.unprogram(spec)
 
 
 def _check(spec: ServiceSpec, proto: IpProtocol, handle: object) -> None:

@@ -22,9 +22,8 @@ class VipMaps(Protocol):
     """Where a registry writes its virtual addresses (`add_vip`), so that ARP is answered, and the ports at
     them (`bind_service`), so that their packets arrive. Every call is quick and may raise.
 
-    Only in the node daemon do these calls write BPF maps. A process of services may not do that, so there
-    each call sends a request to the daemon, which checks it and repeats it on its own registry. The test kit
-    and `serve --local` have no maps at all.
+    A process of services may not write BPF maps, so each call sends a request to the node daemon, which
+    checks it and writes the entry. The test kit and `serve --local` have no maps at all.
     """
 
     def bind_service(self, spec: ServiceSpec, /) -> None: ...
@@ -55,7 +54,7 @@ class InvalidSpec(BindError, ValueError):
 
 
 class AlreadyBound(BindError):
-    """Another service is bound to the same address and port, or the address belongs to another process."""
+    """Another service is bound to the same address and port."""
 
 
 class BindingKey(NamedTuple):
@@ -75,20 +74,17 @@ def key_of(spec: ServiceSpec) -> BindingKey:
 
 @dataclass(slots=True)
 class _HeldVip:
-    """A virtual address and how many bindings use it; the gateway's use counts as one."""
+    """A virtual address and how many bindings use it."""
 
     vip: Vip
     holders: int = 0
     undo: ExitStack = field(default_factory=ExitStack)
-    worker: str = ""
-    """The worker process that the address is assigned to, or "" for the node daemon itself."""
 
 
 class VipTable:
     def __init__(self, maps: VipMaps, stacks: Callable[[int], TenantStack]) -> None:
         self.stack_of = stacks
         """Returns a VPC's stack by its id."""
-        self.gateways: dict[int, Vip] = {}  # by Subnet id
         self._maps = maps
         self._vips: dict[tuple[int, IPv4Address], _HeldVip] = {}  # by Subnet id and address
         self._in_stack: Counter[tuple[int, IPv4Address]] = Counter()  # use counts, by VPC id and address
@@ -116,15 +112,13 @@ class VipTable:
 
     def hold(self, vip: Vip) -> None:
         """Add a user of a virtual address; the first one adds it to the stack and the maps. Raises
-        ValueError if the address is assigned to a worker, or is in use with another MAC.
+        ValueError if the address is in use with another MAC.
         """
         key = vip.tenant.subnet_id, vip.ip
         held = self._vips.get(key)
         if held is None:
             held = _HeldVip(vip)
             self._vips[key] = held
-        elif held.worker:
-            raise ValueError(f"{vip.ip} belongs to the worker {held.worker} (choose another offset)")
         elif held.vip.mac != vip.mac:
             raise ValueError(f"{vip.ip} has the MAC {held.vip.mac} already, not {vip.mac}")
 
@@ -167,40 +161,3 @@ class VipTable:
         if not self._in_stack[address]:
             del self._in_stack[address]
             stack.remove_address(int(address[1]))
-
-    def set_gateway(self, vip: Vip) -> None:
-        if self.gateways.get(vip.tenant.subnet_id) != vip:
-            self.remove_gateway(vip.tenant.subnet_id)
-            self.hold(vip)
-            self.gateways[vip.tenant.subnet_id] = vip
-
-    def remove_gateway(self, subnet_id: int) -> None:
-        vip = self.gateways.pop(subnet_id, None)
-        if vip is not None:
-            self.release(vip)
-
-    # Addresses that the node daemon gives to its processes of services
-
-    def assign(self, vip: Vip, worker: str) -> None:
-        key = vip.tenant.subnet_id, vip.ip
-        held = self._vips.setdefault(key, _HeldVip(vip, holders=1, worker=worker))
-        if held.worker != worker:
-            raise AlreadyBound(f"{vip.ip} belongs to {self.owner(*key)} (choose another offset)")
-
-        held.vip = vip  # an existing entry may have another TAP
-        try:
-            self._maps.add_vip(vip)
-        except Exception as error:
-            self.unassign(vip, worker)
-            raise BindError(str(error)) from error
-
-    def unassign(self, vip: Vip, worker: str) -> None:
-        key = vip.tenant.subnet_id, vip.ip
-        held = self._vips.get(key)
-        if held is not None and held.worker == worker:
-            del self._vips[key]
-            self._maps.remove_vip(vip)
-
-    def owner(self, subnet_id: int, ip: IPv4Address) -> str:
-        held = self._vips.get((subnet_id, ip))
-        return f"the worker {held.worker}" if held and held.worker else "the node daemon"

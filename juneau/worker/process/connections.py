@@ -21,8 +21,8 @@ from juneau.netstack.types import Endpoint
 
 if TYPE_CHECKING:
     from juneau.netstack.tcp import TcpLayer
-    from juneau.node.node import Node
     from juneau.worker.host.registry import Binding
+    from juneau.worker.process.service_runner import ServiceRunner
 
 Row: TypeAlias = dict[str, Any]
 _T = TypeVar("_T")
@@ -37,23 +37,12 @@ sizes, which are columns of the row itself.
 _OLDEST: Final = 50
 
 
-async def with_workers(node: Node, what: str, own: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    """Yield the rows of this process from `own`, and then those that the worker processes return for the
-    query `what`, such as "conns" or "listeners".
-    """
-    async for row in own:
-        yield row
-    for rows in (await node.workers.ask(what)).values():
-        async for row in paced(rows or ()):
-            yield row
-
-
-async def established(node: Node, per_vpc: int | None = None) -> AsyncIterator[Row]:
+async def established(runner: ServiceRunner, per_vpc: int | None = None) -> AsyncIterator[Row]:
     """Yield a row for each connection of this process whose handshake is complete, except those in TIME-WAIT.
     `per_vpc` limits the rows to that many of each VPC's oldest connections.
     """
-    rows = await _Rows.of(node)
-    async for vpc_id, conn in paced(_each(node, lambda tcp: islice(tcp.connections(), per_vpc))):
+    rows = await _Rows.of(runner)
+    async for vpc_id, conn in paced(_each(runner, lambda tcp: islice(tcp.connections(), per_vpc))):
         row = rows.row(vpc_id, conn.state.name, conn.local, conn.remote)
         info = conn.info()
         row |= {"recv_queue": conn.recv_queue_bytes, "send_queue": conn.send_queue_bytes}
@@ -61,59 +50,59 @@ async def established(node: Node, per_vpc: int | None = None) -> AsyncIterator[R
         yield row | {"info": {name: getattr(info, name) for name in _INFO}}
 
 
-def oldest(node: Node) -> AsyncIterator[Row]:
+def oldest(runner: ServiceRunner) -> AsyncIterator[Row]:
     """Yield the rows of the _OLDEST oldest connections of each VPC."""
-    return established(node, _OLDEST)
+    return established(runner, _OLDEST)
 
 
-async def open_counts(node: Node) -> AsyncIterator[tuple[str, int, int]]:
+async def open_counts(runner: ServiceRunner) -> AsyncIterator[tuple[str, int, int]]:
     """Yield the service's name, the Subnet's id and the number of open TCP connections, for each listener of
     this process that has some.
     """
     counts: Counter[tuple[int, int, int, int]] = Counter()
-    async for vpc_id, conn in paced(_each(node, lambda tcp: tcp.connections())):
+    async for vpc_id, conn in paced(_each(runner, lambda tcp: tcp.connections())):
         # By Subnet too, because a link-local address is in all Subnets of a VPC.
         counts[vpc_id, *conn.local, getattr(conn.path, "subnet_id", 0)] += 1
-    async for place, binding in _tcp_bindings(node):
+    async for place, binding in _tcp_bindings(runner):
         subnet_id = binding.spec.tenant.subnet_id
         count = counts[*place, subnet_id]
         if count:
             yield binding.name, subnet_id, count
 
 
-async def _tcp_bindings(node: Node) -> AsyncIterator[tuple[tuple[int, int, int], Binding]]:
+async def _tcp_bindings(runner: ServiceRunner) -> AsyncIterator[tuple[tuple[int, int, int], Binding]]:
     """Yield `((VPC id, IPv4 address as an integer, port), binding)` for each TCP binding of a service."""
-    async for binding in paced(node.registry.bindings()):
+    async for binding in paced(runner.registry.bindings()):
         tenant = binding.spec.tenant
         addr = binding.spec.addr
         if addr.proto == Protocol.TCP:
             yield (tenant.vpc_id, int(addr.ip), addr.port), binding
 
 
-async def listeners(node: Node) -> AsyncIterator[Row]:
+async def listeners(runner: ServiceRunner) -> AsyncIterator[Row]:
     """Yield a row for each TCP listener.
 
     `recv_queue` counts the connections that the service has not accepted yet, and `send_queue` is their
     limit.
     """
-    rows = await _Rows.of(node)
-    async for vpc_id, listener in paced(_each(node, lambda tcp: list(tcp.listeners()))):
+    rows = await _Rows.of(runner)
+    async for vpc_id, listener in paced(_each(runner, lambda tcp: list(tcp.listeners()))):
         queues = {"recv_queue": listener.waiting, "send_queue": listener.backlog}
         yield rows.row(vpc_id, "LISTEN", listener.local) | queues
 
 
-async def remnants(node: Node) -> AsyncIterator[Row]:
+async def remnants(runner: ServiceRunner) -> AsyncIterator[Row]:
     """Yield a row for each half-open connection and each one in TIME-WAIT. No service holds these."""
-    rows = await _Rows.of(node)
-    async for vpc_id, remnant in paced(_each(node, _remnants)):
+    rows = await _Rows.of(runner)
+    async for vpc_id, remnant in paced(_each(runner, _remnants)):
         yield rows.row(vpc_id, *remnant) | {"recv_queue": 0, "send_queue": 0}
 
 
-def _each(node: Node, find: Callable[[TcpLayer], Iterable[_T]]) -> Iterator[tuple[int, _T]]:
+def _each(runner: ServiceRunner, find: Callable[[TcpLayer], Iterable[_T]]) -> Iterator[tuple[int, _T]]:
     """Call `find` with each VPC's TCP layer, and yield the VPC's id with each item of the result. `find` must
     copy what it iterates over, because the stacks change meanwhile.
     """
-    for vpc_id, stack in node.stacks:
+    for vpc_id, stack in runner.stacks:
         for found in find(stack.stack.tcp):
             yield vpc_id, found
 
@@ -136,9 +125,9 @@ class _Rows:
         self._services: dict[tuple[int, int, int], str] = {}
 
     @classmethod
-    async def of(cls, node: Node) -> Self:
-        rows = cls(node.view)
-        rows._services = {place: binding.name async for place, binding in _tcp_bindings(node)}
+    async def of(cls, runner: ServiceRunner) -> Self:
+        rows = cls(runner.view)
+        rows._services = {place: binding.name async for place, binding in _tcp_bindings(runner)}
         return rows
 
     def row(self, vpc_id: int, state: str, local: Endpoint, remote: Endpoint | None = None) -> Row:

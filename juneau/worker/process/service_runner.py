@@ -361,18 +361,17 @@ class ServiceRunner:
 
     def _answers(self) -> Mapping[str, Callable[..., Any]]:
         """Return the handlers of the daemon's diagnostic requests, by request name. Each returns rows."""
-        node: Any = self  # `connections` expects a Node, and this object has the attributes that it reads
         return {
             "status": self.host.report.rows,
             "counters": self._counter_rows,
             "metrics": self._collector.rows,
             "captured": self._tell_missed,
-            "conns": lambda: connections.established(node),
-            "oldest": lambda: connections.oldest(node),
+            "conns": lambda: connections.established(self),
+            "oldest": lambda: connections.oldest(self),
             "work": self.host.accepted_work,
-            "open": lambda: connections.open_counts(node),
-            "listeners": lambda: connections.listeners(node),
-            "remnants": lambda: connections.remnants(node),
+            "open": lambda: connections.open_counts(self),
+            "listeners": lambda: connections.listeners(self),
+            "remnants": lambda: connections.remnants(self),
         }
 
     def _counter_rows(self) -> Iterator[tuple[str, int, int, str, dict[str, int]]]:
