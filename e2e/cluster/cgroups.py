@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from juneau.node.workers.cgroup import enable_controllers
+from juneau.supervision.cgroup import enable_controllers
 
 _ROOT: Final = Path("/sys/fs/cgroup")
 _NEEDED: Final = {"cpu", "cpuset", "io", "memory", "pids"}

@@ -37,6 +37,7 @@ from juneau.services import LoadError, ServiceError, VirtualService, draining, s
 from juneau.services.framework import USE_ASYNCIO
 from juneau.services.limits import GRACE_S, STOP_GRACE_S
 from juneau.services.packages import packages
+from juneau.supervision import drain
 from juneau.worker import members, reload
 from juneau.worker.host import life_cycle, standalone
 from juneau.worker.host.programs import StartStopProgram
@@ -45,7 +46,6 @@ from juneau.worker.servers import own_log, process_exit
 from juneau.worker.servers.process import prepare
 from juneau.worker.servers.task_exits import contain_exits
 from juneau.worker.setting_flags import vpc_settings
-from juneau.worker_protocol import drain
 
 log = logging.getLogger(__name__)
 

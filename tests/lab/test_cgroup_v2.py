@@ -27,7 +27,7 @@ import mmap
 kept = []
 while True: kept.append(mmap.mmap(-1, 1 << 20, mmap.MAP_SHARED | mmap.MAP_POPULATE))
 """  # RLIMIT_DATA does not count shared memory
-_NEW_WORKER = "from juneau.node.workers.cgroup import ControlGroup; ControlGroup('%s').create(1 << 26)"
+_NEW_WORKER = "from juneau.supervision.cgroup import ControlGroup; ControlGroup('%s').create(1 << 26)"
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from juneau.lab.log_reader import of_worker
-from juneau.node.workers.child_process import with_name
+from juneau.supervision.child_process import with_name
 from juneau.worker import load
 
 PACKAGE = """

@@ -23,7 +23,6 @@ from juneau.model.ids import Vip
 from juneau.node.address_table import AssignmentError
 from juneau.node.workers import dns_self_test, egress_rules, orphan_process_discovery
 from juneau.node.workers.channel_to_worker import NoAnswer
-from juneau.node.workers.child_process import AdoptedProcess
 from juneau.node.workers.service_process_handle import Connection, ProcessHandle, Request
 from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
 from juneau.packetplane.bpf import abi
@@ -32,6 +31,7 @@ from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io import packet_socket
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family
+from juneau.supervision.child_process import AdoptedProcess
 from juneau.supervision.settings import WorkerSettings
 from juneau.worker_protocol.messages import BuiltInConfig, FdCommand, Profile, WorkerConfig, send_fds
 from juneau.worker_protocol.worker_metrics import MALFORMED, family_from_json

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import socket
 
-from juneau.node.workers import cgroup, egress_rules, kernel_object_names
+from juneau.node.workers import egress_rules, kernel_object_names
 from juneau.packetplane import tc_filters
+from juneau.supervision import cgroup
 
 
 def cleanup(tap: str) -> None:

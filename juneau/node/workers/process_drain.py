@@ -1,6 +1,6 @@
 """The drain of a process that was replaced: it keeps its open connections for a while, and is then stopped.
 
-`juneau.node.process.handover` has the drain of a whole daemon, and `juneau.worker_protocol.drain` has what
+`juneau.node.process.handover` has the drain of a whole daemon, and `juneau.supervision.drain` has what
 both drains share.
 """
 
@@ -12,7 +12,7 @@ from typing import Final
 
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.service_process_handle import ProcessHandle
-from juneau.worker_protocol import drain
+from juneau.supervision import drain
 
 log = logging.getLogger(__name__)
 

@@ -11,13 +11,13 @@ from dataclasses import asdict
 from juneau.base import package_env
 from juneau.base.asyncio_helpers import in_thread
 from juneau.node.workers import egress_rules, kernel_object_names
-from juneau.node.workers.cgroup import ControlGroup
-from juneau.node.workers.child_process import ChildProcess
 from juneau.node.workers.service_process_handle import Connection, ProcessHandle, ProcessOwner
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import Tap
 from juneau.packetplane.plane import PacketPlane
 from juneau.supervision import memory_limit
+from juneau.supervision.cgroup import ControlGroup
+from juneau.supervision.child_process import ChildProcess
 from juneau.worker_protocol.messages import WorkerConfig
 
 

@@ -16,15 +16,15 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from juneau.model.ids import ServiceSpec, Vip
 from juneau.model.pod_identity import PodIdentity
-from juneau.node.workers.cgroup import ControlGroup
 from juneau.node.workers.channel_to_worker import ChannelToWorker
-from juneau.node.workers.child_process import AdoptedProcess, ChildProcess
 from juneau.node.workers.service_starts import ServiceStarts
 from juneau.packetplane import ReturnPath
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.io.tap import Tap
 from juneau.services.limits import WORKER_STOP_S
 from juneau.supervision import heartbeat, nameservers
+from juneau.supervision.cgroup import ControlGroup
+from juneau.supervision.child_process import AdoptedProcess, ChildProcess
 from juneau.supervision.memory_limit import MemoryLimit
 from juneau.worker_protocol import messages
 from juneau.worker_protocol.worker_metrics import FULL, Counters, Resource, Usage, usage_from_json

@@ -13,13 +13,13 @@ from typing import Any
 from juneau.node.workers.address_assignments import AddressAssignments
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.replacement import Replacement
-from juneau.node.workers.secret_reload import SecretReload
 from juneau.node.workers.service_process_handle import ProcessHandle
 from juneau.node.workers.worker_processes import WorkerProcesses
 from juneau.node.workers.worker_state import WorkerState, version_of
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import kernel_drops
 from juneau.supervision.settings import normalized
+from juneau.worker.launcher.secret_reload import SecretReload
 from juneau.worker_protocol.messages import WorkerConfig
 from juneau.worker_protocol.status import NOT_READY
 from juneau.worker_protocol.worker_metrics import MALFORMED, Counters, counters_of, sum_of

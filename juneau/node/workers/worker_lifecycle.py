@@ -45,8 +45,6 @@ from juneau.node.workers.metrics_reader import MetricsReader
 from juneau.node.workers.process_drain import ProcessDrain
 from juneau.node.workers.process_launcher import ProcessLauncher
 from juneau.node.workers.replacement import Replacement
-from juneau.node.workers.restart_policy import Cause, Ending, Restart, explain_exit, plan_restart
-from juneau.node.workers.secret_reload import SecretReload
 from juneau.node.workers.service_process_handle import ProcessHandle, Request
 from juneau.node.workers.worker_diagnostics import WorkerDiagnostics
 from juneau.node.workers.worker_processes import ProcessState, WorkerProcesses
@@ -54,7 +52,9 @@ from juneau.packetplane import ReturnPath
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.limits import STOP_GRACE_S
 from juneau.services.packages import ServicePackage
+from juneau.supervision.restart_policy import Cause, Ending, Restart, explain_exit, plan_restart
 from juneau.supervision.settings import normalized
+from juneau.worker.launcher.secret_reload import SecretReload
 from juneau.worker_protocol.messages import WorkerConfig
 
 log = logging.getLogger(__name__)

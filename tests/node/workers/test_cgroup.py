@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from juneau.node.workers import cgroup
+from juneau.supervision import cgroup
 from tests.timing.waiting import until
 
 MIB = 1 << 20

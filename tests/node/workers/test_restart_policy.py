@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from juneau.node.workers.restart_policy import Cause, Ending, plan_restart
+from juneau.supervision.restart_policy import Cause, Ending, plan_restart
 
 CRASH = Ending(Cause.ENDED, "ended with status 1")
 SERVED = CRASH._replace(has_served=True)

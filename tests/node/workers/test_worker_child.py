@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from juneau.linux import namespaces
-from juneau.node.workers.child_process import ChildProcess
+from juneau.supervision.child_process import ChildProcess
 from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
