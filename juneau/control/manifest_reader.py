@@ -17,6 +17,7 @@ from juneau.control.api.discovery.unknown_kind_or_typo import READ, diagnose_unk
 from juneau.control.api.manifest.allowlists import Opened, find_null_allowlists, find_refused_allowlists
 from juneau.control.api.manifest.cidr_normalization import NormalizedCidr, find_normalized_cidrs
 from juneau.control.api.manifest.exported_object_cleanup import is_recreated_by_controller
+from juneau.control.api.manifest.go_project_fields import find_remedy
 from juneau.control.api.manifest.manifest_errors import (
     Manifest,
     ManifestError,
@@ -314,7 +315,7 @@ def _explain(
         hint = ""
         if item["type"] == "extra_forbidden":
             cause = f"{field}: unknown field"
-            hint = _suggest(model, loc)
+            hint = find_remedy(model.__name__, loc) or _suggest(model, loc)
         elif item["type"] == "missing":
             cause = f"{field}: required"
         else:

@@ -97,6 +97,14 @@ spec:
                 maxLength: 15
                 pattern: ^(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])(\.(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}$
                 type: string
+              externalNetwork:
+                type: string
+                description: 'This field of the Go project is not supported (remove it: packets leave with the address
+                  of the Pod''s node, or with spec.egressAddress).'
+                x-kubernetes-validations:
+                - rule: 'false'
+                  message: 'not supported (remove it: packets leave with the address of the Pod''s node, or with
+                    spec.egressAddress)'
             required:
             - vpc
             type: object

@@ -77,6 +77,13 @@ spec:
                         is empty, they are dropped.
                       maxLength: 253
                       type: string
+                    blackhole:
+                      type: boolean
+                      description: 'This field of the Go project is not supported (remove it: a route without the
+                        field attachment drops its packets).'
+                      x-kubernetes-validations:
+                      - rule: 'false'
+                        message: 'not supported (remove it: a route without the field attachment drops its packets)'
                   required:
                   - dst
                   type: object

@@ -60,6 +60,22 @@ spec:
                 x-kubernetes-validations:
                 - message: cannot be changed (create another object instead)
                   rule: self == oldSelf
+              requester:
+                type: object
+                description: This field of the Go project is not supported (name both Vpcs in spec.vpcs, as in [shop,
+                  bank]).
+                x-kubernetes-validations:
+                - rule: 'false'
+                  message: not supported (name both Vpcs in spec.vpcs, as in [shop, bank])
+                x-kubernetes-preserve-unknown-fields: true
+              accepter:
+                type: object
+                description: This field of the Go project is not supported (name both Vpcs in spec.vpcs, as in [shop,
+                  bank]).
+                x-kubernetes-validations:
+                - rule: 'false'
+                  message: not supported (name both Vpcs in spec.vpcs, as in [shop, bank])
+                x-kubernetes-preserve-unknown-fields: true
             required:
             - vpcs
             type: object

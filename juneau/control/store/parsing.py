@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from pydantic import ValidationError
 
+from juneau.control.api.manifest.go_project_fields import find_remedy
 from juneau.control.api.resources import BuiltinResource, R, Resource
 from juneau.control.api.resources.unknown_values import UnknownValues
 from juneau.control.store import nonblocking_decoding
@@ -67,7 +68,9 @@ def _unreadable(kind: type[Resource], found: dict[str, Any], error: ValidationEr
 
 def invalid_fields(error: ValidationError) -> str:
     """Return a text that names each invalid field, with its cause."""
-    return "; ".join(
-        f"{'.'.join(map(str, each['loc']))}: {each['msg'].removeprefix('Value error, ')}"
-        for each in error.errors(include_url=False)
-    )
+    texts = []
+    for each in error.errors(include_url=False):
+        text = f"{'.'.join(map(str, each['loc']))}: {each['msg'].removeprefix('Value error, ')}"
+        remedy = find_remedy(error.title, each["loc"])  # the title is the name of the model
+        texts.append(f"{text} ({remedy})" if remedy else text)
+    return "; ".join(texts)

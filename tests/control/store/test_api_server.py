@@ -88,6 +88,7 @@ async def test_errors_are_status_objects(http):
     await ask(http, "POST", PODS, {"metadata": {"name": "web"}})
     uid = {"preconditions": {"uid": "another"}}
     named_x, old, versioned = {"name": "x"}, {"resourceVersion": "1"}, {"name": "x", "resourceVersion": "1"}
+    of_go_project = {"metadata": named_x, "spec": {"vpc": "blue", "externalNetwork": "outside"}}
     cases = [
         ("GET", f"{PODS}/x", None, 404, "NotFound", "Pod red/x not found"),
         ("POST", PODS, {"metadata": {"name": "web"}}, 409, "AlreadyExists", "Pod red/web already exists"),
@@ -96,6 +97,7 @@ async def test_errors_are_status_objects(http):
         ("DELETE", f"{PODS}/web", {"preconditions": old}, 409, "Conflict", "has changed"),
         ("PUT", f"{PODS}/web", {"metadata": named_x}, 403, "Forbidden", "metadata.name is x, but the path"),
         ("POST", PODS, {"metadata": {"name": "A"}}, 422, "Invalid", "metadata.name: "),
+        ("POST", f"{JUNEAU}/natgateways", of_go_project, 422, "Invalid", "or with spec.egressAddress)"),
         ("POST", PODS, {"metadata": 1}, 403, "Forbidden", "metadata: not an object"),
         ("POST", PODS, {"metadata": versioned}, 403, "Forbidden", "must not be set"),
         ("POST", PODS, [], 403, "Forbidden", "not a JSON object"),

@@ -14,6 +14,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import core_schema
 
 from juneau.control.api.manifest.allowlists import nullable_paths
+from juneau.control.api.manifest.go_project_fields import GO_PROJECT_FIELDS, GoProjectField
 from juneau.control.api.resources import ALL, API_VERSION, GROUP, Column, CustomResource
 from juneau.model.virtual_service_settings import ServiceSettings
 
@@ -36,6 +37,9 @@ def crd(kind: type[CustomResource]) -> dict[str, Any]:
     structure = schema(kind)
     for path in nullable_paths(kind.__name__):
         _keep_null(structure, path)
+    for field in GO_PROJECT_FIELDS:
+        if field.kind == kind.__name__:
+            _declare_as_refused(structure, field)
     # Helm 4 and Flux take an object without a status for ready, so they would stop waiting too early, or fail
     # when the controller's first status says otherwise. So each kind that reports readiness gets a default
     # status, which shows that no controller has seen the object yet.
@@ -81,6 +85,27 @@ def _keep_null(node: dict[str, Any], path: tuple[str, ...]) -> None:
         node = node["properties"][step]
     for field in (node, *node.get("properties", {}).values()):
         field["nullable"] = True
+
+
+def _declare_as_refused(node: dict[str, Any], field: GoProjectField) -> None:
+    """Add a field that no object may have, so that the API server's refusal says what to write instead.
+
+    The API server removes an undeclared field before any webhook sees it. It then only calls the field
+    unknown, or even stores the rest of the object, if the client does not ask for strict validation.
+    """
+    *parents, name = field.path.split(".")
+    for parent in parents:
+        node = node["properties"][parent]
+        node = node.get("items", node)
+
+    declared: dict[str, Any] = {
+        "type": field.json_type,
+        "description": f"This field of the Go project is {field.refusal}.",
+        "x-kubernetes-validations": [{"rule": "false", "message": field.refusal}],
+    }
+    if field.json_type == "object":
+        declared["x-kubernetes-preserve-unknown-fields"] = True
+    node["properties"][name] = declared
 
 
 def schema(kind: type[CustomResource]) -> dict[str, Any]:
