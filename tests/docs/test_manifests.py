@@ -18,8 +18,6 @@ from tests.programs.credential_proxy_package import SOURCE
 
 pytestmark = pytest.mark.slow
 
-LAB_PAGE = "docs/reference/lab.md"
-"""Its manifest puts single Pods into a Subnet, which only a lab allows by default."""
 SERVICES = {
     "docs/services/deploy.md": f"{ROOT}/examples/tally/tally.py:Tally",
     "docs/operate/credential-proxy.md": "juneau_credential_proxy.service:CredentialProxy",
@@ -76,22 +74,36 @@ def cases():
             yield pytest.param(page, texts, id=f"{page}:{line}")
 
 
-@pytest.mark.parametrize(("page", "texts"), list(cases()))
-def test_a_default_cluster_admits_the_manifest(page, texts, tmp_path, monkeypatch):
+def validate_for_a_cluster(texts, options, folder):
     written = [item for text in texts for item in objects_of(text)]
     latest = {}
     for item in (*tenants_for(written), *written):
         latest[item["kind"], item["metadata"].get("namespace"), item["metadata"]["name"]] = item
-    (tmp_path / "all.yaml").write_text(yaml.safe_dump_all(latest.values()))
+    (folder / "all.yaml").write_text(yaml.safe_dump_all(latest.values()))
 
+    arguments = ["validate", "--cluster", *options, str(folder / "all.yaml")]
+    return CliRunner().invoke(app, arguments, catch_exceptions=False)
+
+
+@pytest.mark.parametrize(("page", "texts"), list(cases()))
+def test_a_default_cluster_admits_the_manifest(page, texts, tmp_path, monkeypatch):
     options = []
     if page in SERVICES:
         monkeypatch.syspath_prepend(SOURCE)
         options.append(f"--service={SERVICES[page]}")
-    if page != LAB_PAGE:
-        options.append("--cluster")
     for servers in re.findall(r"allowedServers: (\[.*?\])", (ROOT / page).read_text()):
         options += [f"--allowed-server={server}" for server in yaml.safe_load(servers)]
 
-    done = CliRunner().invoke(app, ["validate", *options, str(tmp_path / "all.yaml")], catch_exceptions=False)
+    done = validate_for_a_cluster(texts, options, tmp_path)
     assert done.exit_code == 0, done.stderr
+
+
+@pytest.mark.parametrize("page", ["docs/operate/built-in-services.md", "docs/operate/egress.md"])
+def test_the_check_refuses_a_server_that_is_not_allowed(page, tmp_path):
+    """So the test above judges with strict tenancy."""
+    _, first_manifest = next(manifest_texts((ROOT / page).read_text()))
+
+    done = validate_for_a_cluster([first_manifest], [], tmp_path)
+
+    assert done.exit_code == 2
+    assert "allowedServers" in done.stderr
