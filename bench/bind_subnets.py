@@ -58,7 +58,7 @@ def view_of(count: int) -> ClusterView:
 
 async def measure(plane: PacketPlane, view: ClusterView, ifname: str, folder: Path) -> dict[str, float]:
     """Raises RuntimeError if a binding is missing."""
-    node = Node(plane, [])
+    node = Node(plane)
     try:
         service = packages([ServiceReference("bench.service:Bench")], installed=False)
         await node.workers.start(service, WorkerSettings(folder))

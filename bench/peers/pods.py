@@ -15,7 +15,6 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple, TypeAlias
-from unittest.mock import Mock
 
 from bench.handler import PORTS
 from bench.model import BenchError, Peer, PeerFactory, Settings
@@ -26,11 +25,11 @@ from juneau.linux.namespaces import set_netns
 from juneau.model import addressing
 from juneau.model.cluster import ClusterView, Machine, Pod, RouteTable, Subnet, Vpc
 from juneau.model.ids import TenantId
+from juneau.node.address_table import AddressTable
 from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.node.networking import underlay_firewall
 from juneau.packetplane import Nic, PlaneError, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
-from juneau.worker.host.registry import Registry
 
 _CIDR: Final = IPv4Network("10.80.0.0/24")
 _SERVER, _CLIENT = _CIDR[11], _CIDR[10]
@@ -125,7 +124,7 @@ async def _program(plane: PacketPlane, node: Node, others: Sequence[Node]) -> No
     ifindex = {link["ifname"]: link["ifindex"] for link in json.loads(node.ip("-json link"))}
     nics = [Nic(ifindex[_ifname(pod)], _ifname(pod), _TENANT, pod, mac(pod)) for pod in node.pods]
     failed: list[PlaneError] = []
-    await MapWriter(plane, Registry(plane, lambda _: Mock()), None).resync(view, nics, failed)
+    await MapWriter(plane, AddressTable(plane, lambda: view), {}, None).resync(view, nics, failed)
     if failed:
         raise failed[0]
 

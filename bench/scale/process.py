@@ -122,7 +122,7 @@ class _FullNode:
         stack.enter_context(patch("socket.if_nametoindex", lambda name: zlib.crc32(name.encode()) >> 1))
         stack.enter_context(patch("juneau.node.sync.reconciler._REPAIR_S", math.inf))  # measured on its own
         plane = new_plane(self._maps, **{spec.name: spec.max_entries for spec in abi.MAPS})
-        self._node = Node(plane, [])  # like a daemon, whose services run in other processes
+        self._node = Node(plane)
         self._reconciler = NodeReconciler(store, self._node, name, only_used=True)
         self.run = self._reconciler.run
 

@@ -33,7 +33,6 @@ from juneau.lab.kube.pod_service_emulation import EndpointSliceController
 from juneau.model.addressing import InstalledService
 from juneau.model.ids import Mac
 from juneau.node.networking.host_network import HOST_LINK_ADDRESS, HostNetwork
-from juneau.node.node import Node
 from juneau.node.observe.packet_prediction import Untraceable, trace
 from juneau.node.sync import view_builder
 from juneau.node.sync.watch_scope import WatchGroup, WatchScope
@@ -42,6 +41,7 @@ from juneau.packetplane.plane import PacketPlane
 from juneau.services.built_in.dns.service import DnsService
 from juneau.services.built_in.dns.settings import DnsSettings
 from tests.cli import bpf_prediction
+from tests.node.served_node import ServedNode
 from tests.stand_ins import node_view
 
 Item = dict[str, Any]
@@ -245,12 +245,12 @@ class SimulatedCluster(Cluster):
         with patch.object(PacketPlane, "predict", predict), link, host_link:
             self._maps.clear()
             settings = PlaneSettings(pin_path="/nonexistent/juneau", tunnel_name="juneau-none")
-            node = Node(PacketPlane(settings, _Program(), NoTap()), [DnsService(upstreams=[])])
+            node = ServedNode(PacketPlane(settings, _Program(), NoTap()), [DnsService(upstreams=[])])
             try:
                 await node.sync(view, nics)
                 if path == "trace":
                     return [trace(node, **query, view_age_s=self.view_age_s) for query in queries]
-                return [await node.host.report.ask(**query) for query in queries]
+                return [await node.process.host.report.ask(**query) for query in queries]
             finally:
                 await node.close(keep_kernel_state=True)
 

@@ -57,7 +57,7 @@ class CniHarness:
 
     async def start(self) -> None:
         """Start the daemon, perhaps again."""
-        self.daemon = Daemon(self.settings, self.store, [])
+        self.daemon = Daemon(self.settings, self.store)
         await self.daemon.start()
 
     async def stop(self, *, keep: bool = True) -> None:

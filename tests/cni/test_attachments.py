@@ -63,7 +63,7 @@ class AttachmentHarness:
         self.interfaces = interfaces
         self.installation = Installation()
         self.store = EmbeddedStore(Admission(self.installation))
-        self.node = Node(cast(Any, NullPlane()), [])
+        self.node = Node(cast(Any, NullPlane()))
         self.reconciler = NodeReconciler(self.store, self.node, HERE)
         self.attachments = Attachments(
             self.store, self.reconciler, HERE, Records(directory), mtu=1450, timeout_s=60

@@ -243,7 +243,7 @@ def make_link(name: str) -> None:
 async def test_a_request_between_two_daemons_waits_for_the_second(node: FakeNode):
     async with cni_harness(node) as world:
         await world.apply(*BLUE, pod("a", "blue", "10.80.0.10"))
-        successor = Daemon(world.settings, world.store, [])
+        successor = Daemon(world.settings, world.store)
         await successor.prefetch()
         listener = await world.daemon.finish_cni_requests()
         await world.stop()

@@ -17,7 +17,6 @@ from juneau.node.sync import reconciler
 from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
-from juneau.services.packages import built_in
 from juneau.services.packages import packages as find_packages
 from juneau.supervision.settings import WorkerSettings
 from juneau.worker import load
@@ -145,8 +144,8 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
         await world.stop()
         refuse(monkeypatch, node.directory, "skgid")
         raising("node.workers.process_launcher.ChildProcess")(monkeypatch, world)
-        workers = WorkerSettings(node.directory, built_in=built_in([]))
-        world.daemon = Daemon(replace(world.settings, workers=workers), world.store, [], packages=packages)
+        workers = WorkerSettings(node.directory)
+        world.daemon = Daemon(replace(world.settings, workers=workers), world.store, packages=packages)
         await world.daemon.start()
         await names(world, "workers: write the nftables table inet juneau_")
         await names(world, "tap: worker built-in failed: OSError(12, 'planted')")
@@ -158,7 +157,7 @@ async def test_a_worker_gets_its_network_once_its_rules_can_be_written(node, mon
     async with cni_harness(node) as world:
         await world.stop()
         settings = replace(world.settings, workers=WorkerSettings(node.directory))
-        world.daemon = Daemon(settings, world.store, [], packages=packages)
+        world.daemon = Daemon(settings, world.store, packages=packages)
 
         def interfaces_of_worker():
             lines = Path(f"/proc/{worker.pid}/net/dev").read_text().splitlines()

@@ -165,7 +165,7 @@ class Link:
 
 class RunningNode:
     def __init__(self, link, maps):
-        self.maps, self.node = maps, Node(new_plane(maps), [])
+        self.maps, self.node = maps, Node(new_plane(maps))
         self.reconciler = NodeReconciler(link, self.node, HERE, only_used=True)
 
     async def differences(self, objects):

@@ -131,7 +131,7 @@ async def running(cluster: Cluster, request: pytest.FixtureRequest, monkeypatch:
                 proxy = await stack.enter_async_context(FaultyProxy(plane))
                 connection = ClusterConnection(plane.service_account("juneau-node", port=proxy.port))
                 store = await stack.enter_async_context(ApiStore(connection, lean=True))
-            node = Node(new_plane(stack.enter_context(fake_kernel())), [])
+            node = Node(new_plane(stack.enter_context(fake_kernel())))
             stack.push_async_callback(node.close)
             scene = BarrierSetup(cluster, InterruptibleStore(store, proxy, cluster.store), node)
             task = asyncio.create_task(scene.follower.run())

@@ -29,7 +29,7 @@ class Watcher:
         self.listed: list[str] = []
         self.may_list = asyncio.Event()
         self.may_list.set()
-        self.node = Node(new_plane(maps), [])
+        self.node = Node(new_plane(maps))
         self.follower = reconciler.NodeReconciler(
             self, self.node, cluster_objects.node_name(HERE), only_used=True
         )

@@ -1,9 +1,11 @@
 """Handlers for the tests of the lab, some of them faulty on purpose. The lab loads this file by its path."""
 
 import asyncio
+import gc
 import hashlib
 
 from juneau.model.ids import Protocol
+from juneau.netstack.stack import Stack
 from juneau.services.framework import Listener, VirtualService
 
 BLOCK = bytes(range(256)) * 4096  # 1 MiB
@@ -116,3 +118,16 @@ class Short(VirtualService):
 
     def listeners(self):
         return Listener(Protocol.TCP, 8100, echo), Listener(Protocol.TCP, 8101, echo_once)
+
+
+class Observed(VirtualService):
+    """Says for each stack of its worker whether it has an observer."""
+
+    offset = 3
+    tcp_ports = (8200,)
+
+    async def handle_tcp(self, reader, writer):
+        await head_of(reader)
+        gc.unfreeze()  # `get_objects` leaves out frozen objects
+        stacks = [each for each in gc.get_objects() if type(each) is Stack]
+        writer.write(OK + b"\r\n" + " ".join(str(stack.observer is not None) for stack in stacks).encode())

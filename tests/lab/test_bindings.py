@@ -1,4 +1,4 @@
-"""A lab inside the test process: remove a binding, and connect from the node to Pods."""
+"""A lab inside the test process: remove a binding of a worker."""
 
 from __future__ import annotations
 
@@ -6,46 +6,38 @@ import asyncio
 import secrets
 import sys
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from juneau.control import manifest_reader
+from juneau.control.apply import apply
 from juneau.lab.lab import Lab
 from juneau.lab.settings import lab_settings
 from juneau.lab.state import find_pod
-from juneau.netstack.aio import AsyncStack
 from juneau.node.networking import exec_in_pod
-from juneau.services.framework import VirtualService
-from juneau.worker.load import load_services
+from juneau.services.packages import packages
+from juneau.services.references import ServiceReference
 from tests.lab.labcli import TWO_VPCS, pod
-from tests.timing.waiting import until
 
 pytestmark = pytest.mark.root
 
 HANDLERS = Path(__file__).with_name("handlers.py")
-SEND_HOSTNAME = """
-import socket
-server = socket.create_server(("", 8000))
-while True:
-    client, _ = server.accept()
-    client.recv(1)
-    client.sendall(socket.gethostname().encode())
-    client.close()
+PODS = pod("blue", "blue", "10.80.0.10") + pod("green", "green", "10.80.0.10")
+SUBNET_WITHOUT_BLUE = """
+apiVersion: juneau.loutres.me/v1alpha1
+kind: Subnet
+metadata: {name: blue}
+spec: {vpc: blue, cidr: 10.80.0.0/24, virtualServices: {blue: {enabled: false}}}
 """
-COMMAND = [sys.executable, "-I", "-c", SEND_HOSTNAME]
-PODS = pod("blue", "blue", "10.80.0.10", COMMAND) + pod("green", "green", "10.80.0.10", COMMAND)
 
 
 @pytest.fixture
 async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
     found = manifest_reader.parse(TWO_VPCS + PODS)
     settings = lab_settings(f"t{secrets.token_hex(4)}", {"JUNEAU_STATE_DIR": str(tmp_path)})
-    services: list[VirtualService] = load_services(
-        [f"{HANDLERS}:{name}" for name in ("Handlers", "Blue", "Green")]
-    )
-    lab = Lab(settings, found, services)
+    references = [ServiceReference(f"{HANDLERS}:{name}") for name in ("Handlers", "Blue", "Green")]
+    lab = Lab(settings, found, packages=packages(references, installed=False))
     with lab.state.locked():
         try:
             await lab.up()
@@ -70,35 +62,10 @@ async def ask(lab: Lab, where: str, port: int) -> tuple[int, str]:
 async def test_removing_a_binding_in_one_vpc_keeps_that_in_the_other(lab: Lab):
     assert await ask(lab, "blue", 9000) == (0, "I am blue\n")
     assert await ask(lab, "green", 9000) == (0, "I am green\n")
-    (blue,) = (b for b in lab.node.registry.bindings() if b.name == "blue")
-    await blue.unregister()
+    [without_blue] = manifest_reader.parse(SUBNET_WITHOUT_BLUE)
+    await apply(lab.cluster.store, without_blue.resource)
+    await lab.settled()
     refused = 7
     assert (await ask(lab, "blue", 9000))[0] == refused
     assert await ask(lab, "green", 9000) == (0, "I am green\n")
     assert (await ask(lab, "blue", 8001))[0] == 0, "the VIP stays, because another service uses it"
-
-
-async def test_the_node_connects_to_pods_of_both_vpcs(lab: Lab):
-    """The stack connects from an address of the Pod's Subnet, as a readiness probe would."""
-    for name in ("blue", "green"):
-        stack = lab.node.stacks.get(lab.node.view.vpcs[name].vpc_id)
-        reader, writer = await connect(stack, "10.80.0.10", 8000)
-        writer.write(b"?")
-        reply = await asyncio.wait_for(reader.read(), 60)
-        assert reply.decode() == name
-        assert writer.get_extra_info("sockname")[0] == "10.80.0.1"
-        writer.close()
-        with pytest.raises(ConnectionRefusedError):
-            await asyncio.wait_for(stack.open_connection("10.80.0.10", 81), 60)
-
-
-async def connect(
-    stack: AsyncStack, host: str, port: int
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to a server in a Pod. Try again while it is refused: the server may still be starting."""
-
-    async def attempt() -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
-        with suppress(ConnectionRefusedError):
-            return await asyncio.wait_for(stack.open_connection(host, port), 60)
-
-    return await until(attempt)

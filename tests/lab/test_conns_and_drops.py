@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,11 +13,11 @@ import pytest
 
 from juneau.control import manifest_reader
 from juneau.lab.lab import Lab
-from juneau.lab.settings import lab_settings
 from juneau.node.observe.client import capture
-from juneau.worker.load import load_services
+from juneau.services.packages import packages
+from juneau.services.references import ServiceReference
 from tests.lab.labcli import TWO_VPCS, LabCli, pod
-from tests.timing.waiting import until, wait_until
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.root
 
@@ -132,31 +131,29 @@ def test_drops_all_shows_every_counter(shared: LabCli):
     assert [key for key, row in rows.items() if not row["MEANING"]] == []
 
 
-# A lab inside the test process, so that the test sees its stacks
+# A lab inside the test process, so that the test sees its packet plane
 
 
 async def test_stacks_have_an_observer_only_during_a_capture(tmp_path: Path):
-    found = manifest_reader.parse(TWO_VPCS + PODS)
-    settings = lab_settings(f"t{secrets.token_hex(4)}", {"JUNEAU_STATE_DIR": str(tmp_path)})
-    lab = Lab(settings, found, load_services([f"{HANDLERS}:Handlers"]))
+    cli = LabCli(tmp_path)
+    observed_service = packages([ServiceReference(f"{HANDLERS}:Observed")], installed=False)
+    lab = Lab(cli.settings, manifest_reader.parse(TWO_VPCS + PODS), packages=observed_service)
+
+    def observed() -> set[bool]:
+        of_stacks = cli.ok_in_pod("blue", "curl", "-sS", "--max-time", "60", f"http://{VIP}:8200/").split()
+        assert len(of_stacks) >= 2, "one for each Vpc with the service"
+        return {text == "True" for text in of_stacks} | {lab.node.plane.drop_observer is not None}
+
+    def capture_and_disconnect() -> None:
+        assert observed() == {False}
+        with capture(lab.state.control) as stream:
+            assert stream.read()
+            wait_until(lambda: observed() == {True})
+        wait_until(lambda: observed() == {False})
+
     with lab.state.locked():
         try:
             await lab.up()
-            stacks = [stack.stack for _, stack in lab.node.stacks]
-            assert len(stacks) == 3, "one for each Vpc, `default` too"
-
-            def observed() -> set[bool]:
-                return {stack.observer is not None for stack in stacks} | {
-                    lab.node.plane.drop_observer is not None
-                }
-
-            def read_and_disconnect() -> set[bool]:
-                with capture(lab.state.control) as stream:
-                    assert stream.read()
-                    return observed()
-
-            assert observed() == {False}
-            assert await asyncio.to_thread(read_and_disconnect) == {True}
-            await until(lambda: observed() == {False})
+            await asyncio.to_thread(capture_and_disconnect)
         finally:
             await lab.close()

@@ -144,7 +144,7 @@ async def main(lab):
     while True:
         time.sleep(1)
 
-run_in_process.run(Lab(lab_settings({lab.settings.name!r}), [], []), main)
+run_in_process.run(Lab(lab_settings({lab.settings.name!r}), []), main)
 """
     command = [sys.executable, "-P", "-c", blocked]
     pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

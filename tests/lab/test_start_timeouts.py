@@ -17,7 +17,7 @@ def test_a_service_gets_five_minutes_by_default(command, options, pod_s, service
     labs = []
 
     def plan_only(settings, *_):
-        labs.append(Lab(settings, [], []))
+        labs.append(Lab(settings, []))
         raise typer.Exit
 
     def in_this_process(arguments):

@@ -25,7 +25,7 @@ from tests.timing.waiting import until, wait_until
 
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_gateway_without_an_uplink_gets_a_warning(is_open):
-    lab = Lab(LabSettings(uplink=is_open), manifest_reader.parse(MANIFESTS), [])
+    lab = Lab(LabSettings(uplink=is_open), manifest_reader.parse(MANIFESTS))
     assert sum("--uplink" in line for line in lab.warnings) == (0 if is_open else 2)
 
 

@@ -23,6 +23,7 @@ from juneau.packetplane import Nic, SubnetEntry
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.plane import PacketPlane
 from juneau.services import VirtualService
+from tests.node.served_node import ServedNode
 
 GATEWAY, SERVICE = Mac("02:00:00:00:00:01"), Mac("0a:00:00:00:00:03")
 
@@ -140,7 +141,7 @@ def view_of(count: int) -> ClusterView:
 
 @asynccontextmanager
 async def node_of(plane: PacketPlane, service: VirtualService, count: int) -> Any:
-    node = Node(plane, [service])
+    node = ServedNode(plane, [service])
     try:
         await node.sync(view_of(count), [])
         yield node

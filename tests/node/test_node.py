@@ -23,7 +23,6 @@ from juneau.base import time_slices
 from juneau.model.cluster import ClusterView, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId
 from juneau.netstack.types import Endpoint
-from juneau.node.node import Node
 from juneau.node.observe import client, metrics, service_and_failure_stats
 from juneau.node.observe.control_socket import ControlSocket
 from juneau.node.observe.health import Health
@@ -32,6 +31,7 @@ from juneau.packetplane.bpf import abi
 from juneau.worker.process import connections
 from tests.harness.measurements import effort, measure, measure_seconds
 from tests.node.node_fakes import Three, nic, node_of, view_of
+from tests.node.served_node import ServedNode
 from tests.stand_ins import plane_objects as objects
 from tests.stand_ins.plane_features import Features
 from tests.stand_ins.ports import reserved_port
@@ -65,10 +65,10 @@ class SlowToEnd(Three):
         return self.wait()
 
 
-async def start_handler(node: Node, subnet: str) -> None:
+async def start_handler(node: ServedNode, subnet: str) -> None:
     """Deliver a datagram to the only service in `subnet`."""
     vni = node.view.subnets[subnet].vni
-    (binding,) = (b for b in node.registry.bindings() if b.spec.tenant.subnet_id == vni)
+    (binding,) = (b for b in node.process.registry.bindings() if b.spec.tenant.subnet_id == vni)
     binding._port.wait_for_handlers.__self__.datagram_received(b"x", ("10.0.0.1", 1))
     await asyncio.sleep(0)
 
@@ -105,10 +105,10 @@ def yields_to_loop(limit: str, least: int, clock: Callable[[], float] = time.thr
 
 
 async def test_a_pod_whose_subnet_was_removed_does_not_stop_a_sync(maps: Maps) -> None:
-    node = Node(new_plane(maps), [Three()])
+    node = ServedNode(new_plane(maps), [Three()])
     try:
         await node.sync(view_of(3), [pod_nic(view_of(4), "s3")])
-        assert len(node.registry.bindings()) == 9
+        assert len(node.process.registry.bindings()) == 9
     finally:
         await node.close()
 
@@ -121,17 +121,17 @@ async def test_an_interface_that_vanished_is_reported_and_all_services_run(
     monkeypatch.setattr(
         tc_filters, "attach", lambda _, nics, fd: {n: "No such device" for n in nics if n == vanished}
     )
-    node = Node(new_plane(maps), [Three()])
+    node = ServedNode(new_plane(maps), [Three()])
     try:
         with pytest.raises(PlaneError, match="jv6: No such device"):
             await node.sync(view, [present, vanished])
-        assert len(node.registry.bindings()) == 9
+        assert len(node.process.registry.bindings()) == 9
     finally:
         await node.close()
 
 
 async def test_a_subnet_that_a_full_map_left_out_can_be_put(maps: Maps) -> None:
-    node, view = Node(new_plane(maps, route_map=2), [Three()]), view_of(3)
+    node, view = ServedNode(new_plane(maps, route_map=2), [Three()]), view_of(3)
     try:
         with pytest.raises(PlaneError, match="route_map"):
             await node.sync(view, [])
@@ -169,7 +169,7 @@ async def test_a_pod_whose_filter_failed_leaves_no_entries(
 async def test_failed_bindings_leave_no_counters(maps: Maps) -> None:
     async with node_of(new_plane(maps, virtual_service_map=3), Three(), 3) as node:
         await node.sync(ClusterView(), [])
-        assert {labels.tenant for labels in node.registry.metrics.snapshot()} == {TenantId(0, 0)}
+        assert {labels.tenant for labels in node.process.registry.metrics.snapshot()} == {TenantId(0, 0)}
 
 
 # Cancelled callers
@@ -194,9 +194,9 @@ async def test_a_cancelled_remove_loses_no_binding(maps: Maps, turns: int) -> No
         task.cancel()
         await asyncio.wait([task])
         await node.remove(subnet)
-        assert subnet.vni not in {b.spec.tenant.subnet_id for b in node.registry.bindings()}
+        assert subnet.vni not in {b.spec.tenant.subnet_id for b in node.process.registry.bindings()}
         await node.put(subnet)
-        assert [row.error for row in node.host.report.status()] == [""] * 9
+        assert [row.error for row in node.process.host.report.status()] == [""] * 9
 
 
 async def test_detach_after_a_cancelled_attach_is_final(maps: Maps, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,7 +223,7 @@ async def test_detach_after_a_cancelled_attach_is_final(maps: Maps, monkeypatch:
 async def test_close_waits_for_a_cancelled_sync(maps: Maps, monkeypatch: pytest.MonkeyPatch) -> None:
     """As with Ctrl-C during `juneau lab up`."""
     plane = new_plane(maps)
-    node, log, apply = Node(plane, [Three()]), [], plane.maps.resync
+    node, log, apply = ServedNode(plane, [Three()]), [], plane.maps.resync
 
     began, cancelled = threading.Event(), threading.Event()
 
@@ -253,7 +253,7 @@ async def test_the_gateway_answers_after_its_subnet_got_a_new_vni(maps: Maps) ->
     async with node_of(new_plane(maps), Three(), 3) as node:
         subnet = node.view.subnets["s0"]
         await node.put(replace(subnet, vni=99))
-        assert int(subnet.gateway) in node.stacks.get(node.view.tenant(subnet).vpc_id).stack.addresses
+        assert int(subnet.gateway) in node.process.stacks.get(node.view.tenant(subnet).vpc_id).stack.addresses
 
 
 async def test_the_gateway_answers_after_its_vpc_was_deleted_and_added_again(maps: Maps) -> None:
@@ -263,13 +263,13 @@ async def test_the_gateway_answers_after_its_vpc_was_deleted_and_added_again(map
         await node.sync(without, [])
         await node.sync(view_of(3), [])
         subnet = node.view.subnets["s0"]
-        assert int(subnet.gateway) in node.stacks.get(node.view.tenant(subnet).vpc_id).stack.addresses
+        assert int(subnet.gateway) in node.process.stacks.get(node.view.tenant(subnet).vpc_id).stack.addresses
 
 
 async def test_a_vpc_with_a_new_id_leaves_no_stack(maps: Maps) -> None:
     async with node_of(new_plane(maps), Three(), 3) as node:
         await node.put(Vpc("a", 77))
-        assert {vpc_id for vpc_id, _ in node.stacks} == {2, 3, 77}
+        assert {vpc_id for vpc_id, _ in node.process.stacks} == {2, 3, 77}
 
 
 async def test_the_connections_of_a_pod_end_with_its_interface(
@@ -282,7 +282,7 @@ async def test_the_connections_of_a_pod_end_with_its_interface(
         await node.attach(interface)
         vpc_id = interface.tenant.vpc_id
         path = node.plane.path_to(vpc_id, interface.ip)
-        stack = node.stacks.get(vpc_id).stack
+        stack = node.process.stacks.get(vpc_id).stack
         stack.tcp_connect(Endpoint(int(interface.ip), 80), local=Endpoint(int(gateway), 0), path=path, now=1)
         assert len(list(stack.tcp.connections())) == 1
         await node.detach(interface.ifindex)
@@ -362,23 +362,23 @@ async def test_prometheus_reads_metrics_and_nothing_else(maps: Maps) -> None:
 async def test_a_vpc_with_many_subnets_is_added_in_short_time_slices(maps: Maps) -> None:
     view = view_of(1000)
     vpc = view.vpcs["a"]
-    node = Node(new_plane(maps), [Three()])
+    node = ServedNode(new_plane(maps), [Three()])
     try:
         view.remove(vpc)
         await node.sync(view, [])
         with yields_to_loop("turn.new_vpc", 10):
             await node.put(vpc)
-        assert len(node.registry.bindings()) == 3000
+        assert len(node.process.registry.bindings()) == 3000
     finally:
         await node.close()
 
 
-def connect_often(node: Node, vpc_id: int, count: int) -> None:
+def connect_often(node: ServedNode, vpc_id: int, count: int) -> None:
     """Open connections from a Subnet's gateway to Pods that do not answer."""
     local = Endpoint(int(node.view.subnets["s0"].gateway), 0)
     for number in range(count):
         remote = Endpoint(0x0A00_0200 + number % 200, 1 + number // 200)
-        node.stacks.get(vpc_id).stack.tcp_connect(remote, local=local, path="pod", now=1)
+        node.process.stacks.get(vpc_id).stack.tcp_connect(remote, local=local, path="pod", now=1)
 
 
 def read_answer(path: Path, what: str) -> bytes:
@@ -416,9 +416,9 @@ async def test_a_thousand_subnets_are_aggregated_in_short_time_slices(maps: Maps
 async def test_connections_and_vpcs_may_end_while_they_are_listed(maps: Maps) -> None:
     async with node_of(new_plane(maps), Three(), 3) as node:
         connect_often(node, 1, 100)
-        rows = connections.established(node)
+        rows = connections.established(node.process)
         first = await anext(rows)
-        stack = node.stacks.get(1)
+        stack = node.process.stacks.get(1)
         stack.remove_path("pod")
         await node.remove(node.view.vpcs["a"])
         assert not list(stack.stack.tcp.connections())

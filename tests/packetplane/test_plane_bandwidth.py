@@ -179,7 +179,7 @@ class Scene:
         return self.run(pod, self.pods["far"], UDP, transport(UDP, 40_000, PORT).ljust(size - 34))
 
     def metrics(self):
-        families = self.here.world.features.registry.metrics.collectors["bandwidth"]()
+        families = self.here.world.features.collectors["bandwidth"]()
         return {family.name: family.values for family in families}
 
 

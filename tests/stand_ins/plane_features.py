@@ -1,6 +1,6 @@
 """Programs a packet plane as a node does: from a ClusterView, through the features and their Writer.
 
-Unlike a Node, it neither reads the TAP nor runs services, so a test can do both itself.
+Unlike a Node, it does not start the plane, so a test can do that itself and read the TAP.
 """
 
 from __future__ import annotations
@@ -9,23 +9,24 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from unittest.mock import Mock
 
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Bound
 from juneau.model.index import Named
+from juneau.node.address_table import AddressTable
 from juneau.node.features.bpf_map_writer import MapWriter
 from juneau.packetplane import Nic, PlaneError
 from juneau.packetplane.plane import PacketPlane
-from juneau.worker.host.registry import Registry
+from juneau.services.metrics import Collectors
 
 
-class _Registry(Registry):
+class _Addresses(AddressTable):
     """Has the gateways, which the features bind, and what the test has bound in the plane itself."""
 
-    def __init__(self, plane: PacketPlane, of_test: Callable[[], Bound]) -> None:
-        stack = Mock(["add_address", "remove_address"])
-        super().__init__(plane, lambda _: stack)
+    def __init__(
+        self, plane: PacketPlane, view: Callable[[], ClusterView], of_test: Callable[[], Bound]
+    ) -> None:
+        super().__init__(plane, view)
         self._of_test = of_test
 
     def bound(self) -> Bound:
@@ -38,8 +39,8 @@ class Features:
 
     def __init__(self, plane: PacketPlane, view: ClusterView, bound: Callable[[], Bound] = Bound) -> None:
         self.view = view
-        self.registry = _Registry(plane, bound)
-        self._writer = MapWriter(plane, self.registry, None)
+        self.collectors: Collectors = {}
+        self._writer = MapWriter(plane, _Addresses(plane, lambda: self.view, bound), self.collectors, None)
 
     def sync(self, nics: Sequence[Nic] = ()) -> None:
         """Compare the maps with the whole view, as `Node.sync` does."""

@@ -121,8 +121,8 @@ class AddressAssignments:
     def assign(self, requested: Vip | ServiceSpec) -> None:
         """Assign a virtual address to the worker, or a port of an address that it has.
 
-        Raises AssignmentError if the worker may not have it now. If the address is only not reserved yet or held by
-        another worker, the request is also kept, to be granted later.
+        Raises AssignmentError if the worker may not have it now. If the address is only not reserved yet
+        or held by another worker, the request is also kept, to be granted later.
         """
         self._unconfirmed.discard(requested)
         if isinstance(requested, ServiceSpec):

@@ -28,7 +28,7 @@ def peer(app, host, namespace="shop"):
 
 @asynccontextmanager
 async def node_with(*items, nics=()):
-    view, node = view_of(3), Node(RecordingPlane(), [])
+    view, node = view_of(3), Node(RecordingPlane())
     for item in items:
         view.put(item)
     try:

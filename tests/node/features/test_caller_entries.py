@@ -15,7 +15,7 @@ from juneau.node.features.subnets import Subnets
 from juneau.node.features.tracked_lookup import Lookup
 from juneau.packetplane.bpf import abi, abi_callers
 
-CONTEXT = FeatureContext(MagicMock(), MagicMock(), None, (), MagicMock(), MagicMock())
+CONTEXT = FeatureContext(MagicMock(), MagicMock(), {}, None, (), MagicMock(), MagicMock())
 RANGE = IPv4Network("240.1.16.0/20")
 CIDR = IPv4Network("10.80.0.0/24")
 PROVIDER = Vpc("blue", 2, nat_source_subnet="snat", caller_addresses=True, caller_range=RANGE)

@@ -160,7 +160,7 @@ async def node_of(
     *items: Item, network: tuple[Item, ...] = NETWORK, only_used: bool = False, **options: Any
 ) -> AsyncIterator[tuple[Node, RecordingPlane]]:
     plane = RecordingPlane()
-    node = Node(cast(Any, plane), [], **options)
+    node = Node(cast(Any, plane), **options)
     try:
         await node.sync(view_of(*items, network=network, only_used=only_used), [])
         yield node, plane
@@ -335,7 +335,7 @@ async def test_a_change_costs_the_same_beside_ten_and_beside_three_hundred(maps:
             yield endpoint(f"e{n}", "guest", f"10.90.{n // 256}.{n % 256}", f"x{n}")
 
     async def calls(count: int) -> list[int]:
-        node = Node(new_plane(maps), [])
+        node = Node(new_plane(maps))
         try:
             await node.sync(view_of(*others(count)), [])
             items = (SHOP_WEB, SHOP_POD, backends("web", of_pod(SHOP_POD)), TO_WEB, GUEST, SHOP_DB)

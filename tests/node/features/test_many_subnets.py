@@ -45,6 +45,7 @@ from tests.node.node_fakes import (
     vip,
     writes,
 )
+from tests.node.served_node import ServedNode
 from tests.stand_ins import plane_objects as objects
 from tests.stand_ins.plane_features import Features
 
@@ -262,7 +263,7 @@ async def test_changes_one_by_one_end_where_a_sync_ends(maps: dict[str, DictMap]
     """Vpcs may come after their Subnets; a Pod at a service's address displaces the service."""
     target = view_of(6)
     pod_at_vip = Pod("default", "p", "a", "s0", target.subnets["s0"].cidr[3], Mac(b"\x02" * 6))
-    node = Node(new_plane(maps), [Three()])
+    node = ServedNode(new_plane(maps), [Three()])
     try:
         for item in (
             *target.subnets.values(),
@@ -271,14 +272,14 @@ async def test_changes_one_by_one_end_where_a_sync_ends(maps: dict[str, DictMap]
             pod_at_vip,
         ):
             await node.put(item)
-        assert {row.error for row in node.host.report.status() if row.subnet == "s0"} == {
+        assert {row.error for row in node.process.host.report.status() if row.subnet == "s0"} == {
             f"{pod_at_vip.ip} is taken by pod default/p"
         }
         await node.remove(pod_at_vip)
         await node.remove(target.vpcs["b"])
-        assert not [row for row in node.host.report.status() if row.vpc == "b"]
+        assert not [row for row in node.process.host.report.status() if row.vpc == "b"]
         await node.put(target.vpcs["b"])
-        assert [row.error for row in node.host.report.status()] == [""] * 18
+        assert [row.error for row in node.process.host.report.status()] == [""] * 18
         before = writes(maps)
         await node.sync(target, [])
         assert writes(maps) == before, "the maps agree already"
@@ -297,10 +298,10 @@ async def test_a_subnet_that_found_a_full_map_can_be_put_again(maps: dict[str, D
         await node.remove(view.subnets["s0"])
         await node.put(subnet)
         assert len(maps["subnet_map"].held) == len(maps["route_map"].held) == 2
-        assert {row.subnet for row in node.host.report.status() if not row.error} == {"s1", "s2"}
+        assert {row.subnet for row in node.process.host.report.status() if not row.error} == {"s1", "s2"}
 
 
-async def test_the_registry_keeps_virtual_addresses_and_gateways(maps: dict[str, DictMap]) -> None:
+async def test_the_node_keeps_virtual_addresses_and_gateways(maps: dict[str, DictMap]) -> None:
     """`sync` restores emptied maps. No service can take the address of a gateway."""
     async with node_of(new_plane(maps), Three(), 3) as node:
         held = {spec.name: dict(maps[spec.name].held) for spec in abi.RECONCILED}
@@ -310,8 +311,8 @@ async def test_the_registry_keeps_virtual_addresses_and_gateways(maps: dict[str,
         assert {name: maps[name].held for name in held} == held
         subnet = node.view.subnets["s0"]
         gateway = VirtualAddr(subnet.gateway, 80, Protocol.TCP)
-        with pytest.raises(BindError, match=f"{subnet.gateway} has the MAC {GATEWAY} already"):
-            await node.registry.listen_tcp(
+        with pytest.raises(BindError, match=f"{subnet.gateway}, which belongs to the gateway"):
+            await node.process.registry.listen_tcp(
                 ServiceSpec(1000, node.view.tenant(subnet), gateway, SERVICE), lambda *_: None
             )
 
@@ -333,15 +334,15 @@ async def test_when_the_map_is_full_some_bindings_fail_and_the_others_work(maps:
     """Twelve Subnets need 12 gateways, 12 VIPs and 36 services."""
     plane = new_plane(maps, virtual_service_map=12 + 6 * 4)
     async with node_of(plane, Three(), 12) as node:
-        rows = node.host.report.status()
+        rows = node.process.host.report.status()
         refused = [row.error for row in rows if row.error]
         assert len(rows) == 36
-        assert len(node.registry.bindings()) == 36 - len(refused)
+        assert len(node.process.registry.bindings()) == 36 - len(refused)
         assert refused
         assert all("all 36 entries are taken" in error for error in refused)
-        assert node.registry.metrics.total("bind_errors") == len(refused)
+        assert node.process.registry.metrics.total("bind_errors") == len(refused)
         await node.sync(view_of(5), [])
-        assert not any(row.error for row in node.host.report.status())
+        assert not any(row.error for row in node.process.host.report.status())
 
 
 async def test_one_vpc_has_sockets_for_more_than_a_thousand_subnets(maps: dict[str, DictMap]) -> None:
@@ -351,11 +352,11 @@ async def test_one_vpc_has_sockets_for_more_than_a_thousand_subnets(maps: dict[s
         f"s{n}": Subnet(f"s{n}", "a", n, entry(n).cidr, entry(n).gateway, GATEWAY, None)
         for n in range(2, 1102)
     }
-    node = Node(plane, [Three()])
+    node = ServedNode(plane, [Three()])
     try:
         await node.sync(ClusterView(vpcs, subnets), [])
-        assert not [row.error for row in node.host.report.status() if row.error]
-        assert len(node.registry.bindings()) == 3 * 1100
+        assert not [row.error for row in node.process.host.report.status() if row.error]
+        assert len(node.process.registry.bindings()) == 3 * 1100
     finally:
         await node.close()
 

@@ -34,7 +34,7 @@ OUT = Gateway("out", "b", 70, (N("10.0.0.0/9"), N("192.168.0.0/15")))
 
 @pytest.fixture
 async def node():
-    view, made = view_of(3), Node(RecordingPlane(), [])
+    view, made = view_of(3), Node(RecordingPlane())
     pods = replace(view.remove(view.subnets["s0"]), name="default")
     for item in (pods, API, OUT, RouteTable("b", "b", 2, (Route(N("0.0.0.0/0"), "natGateway", "out"),))):
         view.put(item)

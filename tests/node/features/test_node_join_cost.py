@@ -43,7 +43,7 @@ async def costs(maps, firewall, nodes):
     api = Service(*API_SERVER, cluster_ip=IPv4Address("10.96.0.1"))
     for item in (pods, api, Gateway("out", "b", 70), NodePortVpc("b"), *map(machine, range(nodes))):
         view.put(item)
-    node = Node(new_plane(maps), [], host=host_link.HostLink(9, "jh0", Mac("02:00:00:00:00:09")))
+    node = Node(new_plane(maps), host=host_link.HostLink(9, "jh0", Mac("02:00:00:00:00:09")))
     stop_background_jobs(node)
     await node.sync(view, [nic(3)._replace(tenant=view.tenant(view.subnets["s1"]))])
     assert len(maps[abi.GATEWAY_MAP.name].held) > 2 * nodes

@@ -82,7 +82,7 @@ def by_each_bit(namespace, port_count=1, **more):
 
 @asynccontextmanager
 async def node_with(*items):
-    view, node = view_of(3), Node(RecordingPlane(), [])
+    view, node = view_of(3), Node(RecordingPlane())
     for item in (*items, pod("ada", 10), pod("ada", 11), *(pod("bob", host) for host in HOSTS)):
         view.put(item)
     node.seen = []

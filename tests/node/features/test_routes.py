@@ -43,7 +43,7 @@ NO_PEER, NO_HUB = IPv4Network("10.99.1.0/24"), IPv4Network("10.99.2.0/24")
 async def plane_after(*items: Item, service_cidr: IPv4Network | None = None) -> RecordingPlane:
     plane, view = RecordingPlane(), view_of(*items)
     view.service_cidr = service_cidr
-    node = Node(cast(Any, plane), [])
+    node = Node(cast(Any, plane))
     await node.sync(view, [])
     await node.close()
     return plane
@@ -118,7 +118,7 @@ async def test_a_name_resolves_exactly_if_packets_are_permitted(
     for item in (*made, *tables, web):
         view.put(item)
     plane = RecordingPlane()
-    node = Node(cast(Any, plane), [])
+    node = Node(cast(Any, plane))
     await node.sync(view, [])
     await node.close()
     zone = Zone(view, domain="cluster.local", ttl=5, serial=1, rng=Random(0))
@@ -147,7 +147,7 @@ async def test_ten_thousand_shared_services_and_fifty_consumers(maps: dict[str, 
     """They need two entries for each Service. A change costs the same beside them as beside few others."""
 
     async def calls(count: int, consumers: int) -> list[int]:
-        node = Node(new_plane(maps), [])
+        node = Node(new_plane(maps))
         served = pod("p", SHOP, "10.80.0.10")
         items = (
             service("new", "10.96.0.9", "shop", shared=True),
@@ -166,7 +166,7 @@ async def test_ten_thousand_shared_services_and_fifty_consumers(maps: dict[str, 
 
 
 async def test_a_full_map_is_counted(maps: dict[str, DictMap]) -> None:
-    node = Node(new_plane(maps, endpoint_map=2), [])
+    node = Node(new_plane(maps, endpoint_map=2))
     try:
         await node.sync(view_of(service("a", "10.96.0.1", "shop", shared=True)), [])
         assert node.plane.counters["maps.full"] == 0

@@ -58,7 +58,7 @@ def backends_of(maps, cluster_ip):
 
 @asynccontextmanager
 async def node_with(maps, *items, **sizes):
-    node = Node(new_plane(maps, **sizes), [])
+    node = Node(new_plane(maps, **sizes))
     node.warnings = []
     node.events.sink = lambda key, reason, _: node.warnings.append((key, reason))
     stop_background_jobs(node)
@@ -121,7 +121,7 @@ async def test_a_node_starts_after_bounded_work_however_much_a_tenant_asks_for(m
             yield service(f"s{number}", f"10.96.1.{number}", "shop", ports=ports(100))
             yield slice_of(f"s{number}", 100, hosts(20))
 
-    node = Node(new_plane(maps, backend_map=4100), [])
+    node = Node(new_plane(maps, backend_map=4100))
     try:
         view = view_of(OPEN_GUEST, *services(40), small(), slice_of("small", 1, hosts(100)))
         with patch.object(backends, "Backend", side_effect=backends.Backend) as made:

@@ -24,14 +24,16 @@ ROUNDS = 4
 @pytest.mark.root
 async def test_a_blocked_reader_does_not_stall_the_event_loop_and_later_gets_all_counts():
     name = f"jt-{secrets.token_hex(4)}"
-    node = Node(PacketPlane.open(PlaneSettings(tap_name=name, pin_path=f"{bpffs.MOUNT_POINT}/{name}")), [])
+    node = Node(
+        PacketPlane.open_without_tap(PlaneSettings(tap_name=name, pin_path=f"{bpffs.MOUNT_POINT}/{name}"))
+    )
     reading, writing = os.pipe()
     fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, 4096)
     with os.fdopen(reading) as reader:
         try:
             node.view.put(LOUD)
             node.view.put(QUIET)
-            collector, reports = Collector(node, Output(writing)), node.registry.flow_reports
+            collector, reports = Collector(node, Output(writing)), node.workers.flow_reports
             for number in range(ROUNDS):
                 for each in range(MAX_RECORDS):
                     reports.add(LOUD, Flow("dns", "denied", "10.0.0.5", name=f'{number}"\n{each}.test'))

@@ -9,13 +9,13 @@ from juneau.control import manifest_reader
 from juneau.control.api import resources as res
 from juneau.control.store.embedded import EmbeddedStore
 from juneau.model.ids import Mac
-from juneau.node.node import Node
 from juneau.node.sync.reconciler import NodeReconciler, _NotYet
 from juneau.packetplane import Nic, ReturnPath
 from juneau.services import VirtualService, VpcService
 from juneau.testing import packets
 from tests.manifests.manifest_text import subnet, vpc
 from tests.node.recording_plane import RecordingPlane
+from tests.node.served_node import ServedNode
 from tests.timing.waiting import until
 
 
@@ -77,7 +77,7 @@ class World:
         self.lagging = LaggingStore(self.store)
         self.lagging.open_all()
         self.seen = []
-        self.node = Node(RecordingPlane(), [PerVpc(self.seen), Sweeping(self.seen)])
+        self.node = ServedNode(RecordingPlane(), [PerVpc(self.seen), Sweeping(self.seen)], waits=False)
         self.reconciler = NodeReconciler(self.lagging, self.node, "here")
         self.writes_uids = False
         """Whether Subnets get `status.vpcUID`, which a controller of 0.7.0 does not write."""
@@ -135,9 +135,11 @@ class World:
         """Send a datagram to each service, and check what they know. Return whether all have answered."""
         async with self.node._lock:  # as `attach` waits for the changes before it
             nic = await self.connect(name) if name in self.live else None
-        if nic is None or self.node.host.report.is_starting or len(self.node.host.report.status([name])) < 2:
+        await self.node.process.wait_idle()  # as a new Pod waits for the workers
+        report = self.node.process.host.report
+        if nic is None or report.is_starting or len(report.status([name])) < 2:
             return False
-        stack = self.node.stacks.get(nic.tenant.vpc_id)
+        stack = self.node.process.stacks.get(nic.tenant.vpc_id)
         _, uid, calls = self.live[name]
         self.seen.clear()
         for address in ("10.80.0.5", "10.80.0.6"):
@@ -162,7 +164,8 @@ class World:
             progress = self.reconciler.progress()
             seen = progress["seen"].items()
             is_current = all(version >= self.store.latest(res.BY_KIND[kind]) for kind, version in seen)
-            return progress["idle"] and is_current and not self.node.host.report.is_starting
+            process = self.node.process
+            return progress["idle"] and is_current and process.is_idle and not process.host.report.is_starting
 
         await until(has_all)
 

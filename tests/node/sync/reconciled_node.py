@@ -75,7 +75,7 @@ async def world(
     made = ControlPlane(installation)
     await bootstrap(made.store, made.installation)
     made.start_controllers()
-    node = Node(cast(Any, made.plane), [])
+    node = Node(cast(Any, made.plane))
     store = Delayed(made.store, kind or res.Node)
     reconciler = NodeReconciler(cast(Any, store), node, "here", tenancy=made.installation.tenancy)
     following = asyncio.create_task(reconciler.run())

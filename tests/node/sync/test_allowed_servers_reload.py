@@ -1,7 +1,6 @@
 """A running node applies changes of the file with `tenancy.allowedServers`."""
 
 import asyncio
-import pickle
 from ipaddress import IPv4Network
 
 import pytest
@@ -10,14 +9,13 @@ from juneau.control.api.cluster_settings import Installation
 from juneau.control.controllers.bootstrap import bootstrap
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.features.nat_gateway_allowlists import Gateway
-from juneau.node.node import Node
 from juneau.node.process import allowed_servers_reload
 from juneau.node.process.allowed_servers_reload import AllowedServersFile
 from juneau.node.sync.reconciler import NodeReconciler
 from juneau.services.built_in.dns.service import DnsService
 from juneau.worker.members import claim_of
-from juneau.worker.process.view_replica import ViewReplica
 from tests.manifests.manifest_text import ours, subnet, vpc
+from tests.node.served_node import ServedNode
 from tests.node.sync.reconciled_node import ControlPlane
 from tests.timing.waiting import until
 
@@ -51,11 +49,11 @@ async def node(file):
         subnet("a", "blue"),
         ours("NATGateway", "out", "{vpc: blue, allowedPrivateCIDRs: [192.168.7.0/24]}"),
     )
-    made = Node(cluster.plane, [DnsService()])
+    made = ServedNode(cluster.plane, [DnsService()])
     reconciler = NodeReconciler(cluster.store, made, "here", tenancy=file.read())
     steps = reconciler.run(), file.watch(reconciler.tenancy, reconciler.set_allowed_servers)
     tasks = [asyncio.create_task(step) for step in steps]
-    await until(lambda: made.view.all(Gateway) and made.host.report.status(["a"]))
+    await until(lambda: made.view.all(Gateway) and made.process.host.report.status(["a"]))
     yield made
     for task in tasks:
         task.cancel()
@@ -65,7 +63,7 @@ async def node(file):
 
 
 def has_dns(node):
-    rows = node.host.report.status(["a"])
+    rows = node.process.host.report.status(["a"])
     return bool(rows) and not any(row.error for row in rows)
 
 
@@ -90,17 +88,6 @@ async def test_an_invalid_or_missing_file_changes_nothing(node, file, caplog):
     await until(lambda: "No such file" in caplog.text)
     assert node.view.tenancy.servers == tuple(BOTH.split())
     assert caplog.text.count("stay as they are") == 2
-
-
-async def test_a_worker_applies_the_change_too(node, file):
-    """The node's host stands in for that of a worker."""
-    handled = []
-    replica = ViewReplica(node.host, node.stacks, handled.append)
-    running = asyncio.create_task(replica.run())
-    replica.add(("tenancy", pickle.loads(pickle.dumps(Tenancy(True, ("192.0.2.53",))))))
-    await until(lambda: handled)
-    running.cancel()
-    assert has_dns(node)
 
 
 def test_the_file_adds_to_the_flags_and_may_be_saved_by_any_editor(tmp_path):

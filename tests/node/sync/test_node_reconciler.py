@@ -44,7 +44,7 @@ AT = 2, ip("10.80.255.2")
 async def started(store: EmbeddedStore) -> AsyncIterator[tuple[Node, RecordingPlane]]:
     """Start a node when everything is in the store."""
     plane = RecordingPlane()
-    node = Node(cast(Any, plane), [])
+    node = Node(cast(Any, plane))
     reconciler = NodeReconciler(store, node, "here")
     following = asyncio.create_task(reconciler.run())
     try:

@@ -47,7 +47,7 @@ EXPECTED = {
 
 async def test_a_node_without_pods_has_all_addresses_that_the_proxy_blocks() -> None:
     installation, settings = Installation(), read(ProxySettings, {"allow": ["0.0.0.0/0"]})
-    store, node = EmbeddedStore(Admission(installation)), Node(cast(Any, RecordingPlane()), [])
+    store, node = EmbeddedStore(Admission(installation)), Node(cast(Any, RecordingPlane()))
     await bootstrap(store, installation)
 
     def reason(address: str) -> Reason | None:

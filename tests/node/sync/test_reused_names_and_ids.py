@@ -116,7 +116,7 @@ async def test_a_vpc_gets_no_stack_of_one_whose_removal_hands_the_lock_over():
     async with running() as world:
         await world.replace("blue", 2)
         await world.catch_up()
-        stack = world.node.stacks.get(2)
+        stack = world.node.process.stacks.get(2)
         erase = world.node._writer.erase
 
         async def erase_in_steps(owners):
@@ -131,7 +131,7 @@ async def test_a_vpc_gets_no_stack_of_one_whose_removal_hands_the_lock_over():
         await world.replace("red", 2)
         await run_ready_tasks()
         await world.catch_up()
-        assert world.node.stacks.get(2) is not stack
+        assert world.node.process.stacks.get(2) is not stack
         assert await world.call("red")
 
 

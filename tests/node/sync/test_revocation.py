@@ -84,7 +84,7 @@ async def daemon(cluster, nics=(), *, is_down=False):
     store = Reads(cluster.store)
     store.open_all()
     store.is_down = is_down
-    node = Node(RecordingPlane(), [])
+    node = Node(RecordingPlane())
     node.plane.nics = nics
     reconciler = NodeReconciler(store, node, "here", tenancy=cluster.installation.tenancy)
     running = asyncio.create_task(reconciler.run())

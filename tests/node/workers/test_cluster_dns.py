@@ -84,7 +84,7 @@ async def test_the_egress_rules_follow_the_service(monkeypatch):
     monkeypatch.setattr(workers_module, "in_thread", written.put)
     view = ClusterView()
     workers = workers_module.Workers(
-        Mock(settings=PlaneSettings()), Mock(), lambda: view, (), Mock(), RuleKeeper()
+        Mock(settings=PlaneSettings()), Mock(), lambda: view, Mock(), RuleKeeper()
     )
     await workers._keep_rules()
     await written.get()

@@ -14,13 +14,13 @@ import pytest
 from juneau.linux import namespaces
 from juneau.model.cluster import ClusterView, Pod, Subnet, Vpc
 from juneau.model.ids import Mac, TenantId, Vip
+from juneau.node.address_table import AddressTable
 from juneau.node.networking.rule_keeper import RuleKeeper
 from juneau.node.node import Node
 from juneau.node.workers import worker_lifecycle
 from juneau.node.workers import workers as workers_module
 from juneau.services.packages import ServicePackage
 from juneau.supervision.settings import WorkerSettings
-from juneau.worker.host.registry import Registry
 from juneau.worker.process import sandbox
 from juneau.worker_protocol.messages import Profile, Sandbox
 from tests.stand_ins.null_plane import NullPlane
@@ -48,9 +48,9 @@ async def start(workers, netns):
 
 
 def workers_of(view, maps=None):
-    registry = Registry(maps or Mock(), lambda vpc_id: None)
+    addresses = AddressTable(maps or Mock(), lambda: view)
     plane = MagicMock(settings=NullPlane.settings)
-    return workers_module.Workers(plane, registry, lambda: view, (), Mock(by_ifindex={}), RuleKeeper())
+    return workers_module.Workers(plane, addresses, lambda: view, Mock(by_ifindex={}), RuleKeeper())
 
 
 @pytest.mark.parametrize("netns", [LAB, None])
@@ -77,7 +77,7 @@ async def test_only_a_lab_opens_the_host_link_and_only_for_cluster_ips(namespace
 
 @pytest.mark.parametrize("are_there", [True, False])
 async def test_the_node_restores_the_rules_once_they_are_missing(namespaces_entered, monkeypatch, are_there):
-    node = Node(NullPlane(), [])
+    node = Node(NullPlane())
     node.plane.handover = Mock()
     await start(node.workers, LAB)
     monkeypatch.setattr(workers_module, "run_inside", lambda netns, work: are_there)

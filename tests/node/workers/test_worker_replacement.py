@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from juneau.node.address_table import AssignmentError
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.services.packages import BUILT_IN
 from juneau.services.secret_files import NO_KEYS
 from juneau.testing.network import Network
-from juneau.worker.host.registry import BindError
 from juneau.worker_protocol.worker_metrics import Resource, Usage
 from tests.node.workers.fake_processes import Rig, port_in
 
@@ -72,7 +72,7 @@ async def test_the_first_process_serves_once_it_is_ready_and_the_worker_may(rig)
 @with_rig()
 async def test_a_refused_port_is_counted_and_forgotten_unless_it_waits(rig):
     process = await rig.serve_first()
-    rig.assignments.assign.side_effect = BindError("taken")
+    rig.assignments.assign.side_effect = AssignmentError("taken")
     for is_waiting in True, False:
         rig.assignments.is_waiting.return_value = is_waiting
         process.requests = {port_in(BLUE): None}

@@ -14,11 +14,11 @@ import pytest
 
 from juneau.netstack.aio import monotonic_us
 from juneau.netstack.wire.checksum import checksum
-from juneau.node.node import Node
 from juneau.packetplane import PlaneSettings, ReturnPath
 from juneau.packetplane.bpf import loader
 from juneau.services.built_in.dns import kernel_cache, resolver, service
 from juneau.services.built_in.dns.upstream_replies import build_upstream_query, parse_reply
+from tests.node.served_node import ServedNode
 from tests.packetplane import plane_prog_run
 from tests.packetplane.frames import ethernet, ipv4
 from tests.packetplane.plane_harness import GATEWAY_MAC, world
@@ -60,11 +60,11 @@ class Side:
         self.forwarded = Counter()
         plane.send = self.sent.extend
         self.service = service.DnsService(upstreams=["127.0.0.1:9"], finds_loops=False)
-        self.node = Node(plane, [self.service])
+        self.node = ServedNode(plane, [self.service])
 
     async def reset(self, nics):
         await self.node.sync(changed(VIEW), nics)
-        await self.node.host.report.ask("dns", "flush")
+        await self.node.process.host.report.ask("dns", "flush")
         self.service._resolver.forwarder._try_next = self._try_next
         self.forwarded.clear()
 
@@ -83,7 +83,7 @@ class Side:
 
     async def through_stack(self, path, ip_packet):
         """Return the IP packet of the reply, if there is one."""
-        stack = self.node.stacks.find(path.vpc_id)
+        stack = self.node.process.stacks.find(path.vpc_id)
         if stack is not None:
             stack.receive(ip_packet, path, monotonic_us(), False)
             stack.settle()
@@ -165,5 +165,5 @@ def running(directory):
         try:
             yield rig
         finally:
-            rig.each_node(Node.close)
+            rig.each_node(ServedNode.close)
             made.plane.close = lambda: None  # the node has done it

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import cache
 from ipaddress import IPv4Address
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import dns.message
 import pytest
@@ -21,11 +21,11 @@ from juneau.model.cluster import (
     Item,
 )
 from juneau.model.ids import TenantId
-from juneau.node.node import Node
 from juneau.services.built_in.dns import resolver as resolver_module
 from juneau.services.built_in.dns.resolver import Resolver
 from juneau.services.built_in.dns.service import DnsService
 from juneau.services.built_in.dns.settings import ResolverSettings
+from tests.node.served_node import ServedNode
 from tests.services.dns.dns_changes import ITEMS, NAMES, WEB
 from tests.services.dns.dns_cluster import ALPHA, BARE, BETA, VIEW, changed, rows
 from tests.stand_ins.null_plane import NullPlane
@@ -37,9 +37,9 @@ QUERIES: Final = {
 
 
 @asynccontextmanager
-async def running() -> AsyncIterator[tuple[Node, DnsService]]:
+async def running() -> AsyncIterator[tuple[ServedNode, DnsService]]:
     dns_service = DnsService(upstreams=())
-    node = Node(cast(Any, NullPlane()), [dns_service])
+    node = ServedNode(NullPlane(), [dns_service])
     try:
         await node.sync(changed(VIEW), [])
         yield node, dns_service

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from juneau.node.node import Node
 from juneau.services.built_in.dns.service import DnsService
+from tests.node.served_node import ServedNode
 from tests.packetplane.plane_harness import Pod, world
 from tests.services.dns.dns_cluster import ALPHA, SUFFIX, VIEW, changed
 from tests.services.dns.zone_table import NODATA, TABLE
@@ -48,7 +48,7 @@ async def test_dig_gets_the_answers_of_the_specification():
     expected = [sorted(each) if isinstance(each, list) else each for *_, each in TABLE]
     with world() as made:
         pod = made.pod(made.subnet(ALPHA, "10.80.0.1/24"), "10.80.0.10")
-        node = Node(made.plane, [DnsService(upstreams=())])
+        node = ServedNode(made.plane, [DnsService(upstreams=())])
         try:
             await node.sync(changed(VIEW), [pod.nic])
             for transport in ("+notcp", "+tcp"):

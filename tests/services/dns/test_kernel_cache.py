@@ -111,7 +111,7 @@ def test_a_client_cannot_tell(shared):
             if step == "wait":
                 shared.advance(value)
             elif step == "flush":
-                shared.each_node(lambda node: node.host.report.ask("dns", "flush"))
+                shared.each_node(lambda node: node.process.host.report.ask("dns", "flush"))
             else:
                 shared.each_node(lambda node: getattr(node, step)(value))  # noqa: B023
             for tenant in TENANTS:
@@ -223,9 +223,9 @@ def test_reused_ids_find_nothing(rig):
 
 def test_a_reply_that_arrives_after_a_change_is_not_stored(rig):
     def slow(lookup):
-        rig.on.node.view.put(ZONE)
-        rig.on.node.view.put(RECORD)
-        rig.on.node.host.view_changed([VIEW.vpcs["alpha"]])
+        rig.on.node.process.view.put(ZONE)
+        rig.on.node.process.view.put(RECORD)
+        rig.on.node.process.host.view_changed([VIEW.vpcs["alpha"]])
         rig.on._try_next(lookup)
 
     rig.on.service._resolver.forwarder._try_next = slow

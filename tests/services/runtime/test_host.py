@@ -496,15 +496,15 @@ async def test_a_listener_with_an_unknown_option_fails_alone():
     await world.host.close()
 
 
-async def test_an_address_that_another_process_has_is_reported_at_each_port():
+async def test_an_address_that_cannot_be_held_is_reported_at_each_port():
     class Serving(Echo):
         async def serve(self, vpc):
             await asyncio.Event().wait()
 
     world = World(Serving())
-    world.registry.assign(Vip(TenantId(1, 100), IPv4Address("10.80.0.3"), MAC), "other")
+    world.registry._vips.hold(Vip(TenantId(1, 100), IPv4Address("10.80.0.3"), MAC))
     await world.host.update(view(A))
-    assert ["belongs to the worker other" in error for error in world.errors()] == [True, True]
+    assert [f"has the MAC {MAC} already" in error for error in world.errors()] == [True, True]
     await world.host.close()
 
 

@@ -518,16 +518,6 @@ async def test_counts_of_a_removed_binding_stay_in_the_total(world):
     assert world.registry.metrics.total("tcp.accepted") == 1
 
 
-async def test_the_node_daemon_cannot_bind_at_the_address_of_a_worker(world):
-    wanted = spec()
-    vip = Vip(wanted.tenant, wanted.addr.ip, wanted.service_mac, tap=5)
-    world.registry.assign(vip, "package")
-    with pytest.raises(BindError, match="belongs to the worker package"):
-        await world.registry.listen_tcp(wanted, silent)
-    assert (world.maps.vips, world.maps.services) == ({vip}, set())
-    world.registry.unassign(vip, "package")
-
-
 # The packet plane raises its own PlaneError, so these errors are no OSError.
 
 
@@ -539,28 +529,11 @@ def fail_at(world, step, error):
     world.maps._step = check
 
 
-async def test_an_address_that_the_maps_refuse_is_not_assigned(world):
-    vip = Vip(TENANT, spec().addr.ip, spec().service_mac)
-    world.maps.vips.add(vip)  # the fake raises at the removal of an entry that it lacks
-    fail_at(world, "add_vip", RuntimeError("full"))
-    with pytest.raises(BindError, match="full"):
-        world.registry.assign(vip, "shop")
-    assert world.registry.bound() == ((), ())
-
-
-async def test_a_port_that_the_maps_refuse_is_not_programmed(world):
-    world.maps.services.add(spec())  # the fake raises at the removal of an entry that it lacks
-    fail_at(world, "bind_service", RuntimeError("full"))
-    with pytest.raises(BindError, match="full"):
-        world.registry.program(spec())
-    assert world.registry.bound() == ((), ())
-
-
 @pytest.mark.parametrize("error", [RuntimeError, SystemExit])
 async def test_any_error_at_a_new_address_removes_it_from_the_stack(world, error):
     fail_at(world, "add_vip", error)
     with pytest.raises(error):
-        world.registry.set_gateway(Vip(TENANT, spec().addr.ip, spec().service_mac))
+        world.registry._vips.hold(Vip(TENANT, spec().addr.ip, spec().service_mac))
     assert (world.registry.bound(), world.stack.addresses) == (((), ()), set())
 
 
