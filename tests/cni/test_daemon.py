@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +20,7 @@ from juneau.node.cni.container_records import IFNAME_PREFIX, host_ifname
 from juneau.node.daemon import Daemon
 from juneau.node.observe.client import NodeError
 from juneau.node.process.uninstall import remove
+from juneau.packetplane.io.tap import claim_device
 from tests.cni.cni_harness import NODE, CniHarness, cni_harness, pings, start
 from tests.cni.fake_node import FakeNode
 from tests.manifests.manifest_text import pod, subnet, vpc
@@ -215,12 +218,17 @@ async def test_uninstall(node: FakeNode):
         await world.apply(*BLUE, pod("a", "blue"))
         await start(world, "a1", "a")
         uninstall = partial(remove, world.settings.plane, world.settings.cni, world.settings.control)
-        with pytest.raises(NodeError, match="the node daemon runs"):
-            await in_thread(uninstall)
+        claim = claim_device(world.settings.plane.tap_name)  # `juneau node` has it with the node's lock
+        try:
+            with pytest.raises(NodeError, match="the node daemon runs"):
+                await in_thread(uninstall)
+        finally:
+            os.close(claim)
         await world.stop()
         removed = await in_thread(uninstall)
         assert f"interface {host_ifname('a1')}" in removed
-        assert f"tap {world.settings.plane.tap_name}" in removed
+        assert any(line.startswith(f"pin {world.settings.plane.pin_path}") for line in removed)
+        assert world.settings.plane.tap_name not in dict(socket.if_nameindex()).values()
         assert not world.settings.control.exists()
         assert not node.settings.socket.exists()
         assert await in_thread(uninstall) == []

@@ -69,7 +69,6 @@ def no_overlay(patch, world):
 
 
 FATAL = (
-    (raising("packetplane.io.tap.Tap.open", PlaneError), "planted"),
     (raising("packetplane.bpf.loader.load", PlaneError), "planted"),
     (no_overlay, "make interface tunnel: .*planted.*is UDP port 14789 in use"),
     (refusing("masquerade"), "nftables table ip juneau: .*masquerade"),
@@ -77,6 +76,10 @@ FATAL = (
     (raising("node.cni.server.CniServer.start"), "planted"),
 )
 RETRIED = (
+    (
+        raising("packetplane.io.tap.Tap.open", PlaneError),
+        "tap: worker built-in failed: PlaneError(12, 'planted')",
+    ),
     (raising("control.store.embedded.EmbeddedStore.list", Unavailable), "caches: not all objects"),
     (no_memory_for_entries, "maps: write subnet_map: planted"),
     (no_filters, "bpf: the program could not be attached"),

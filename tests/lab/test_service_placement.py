@@ -94,4 +94,6 @@ def test_an_address_conflict_of_a_worker_names_both_services(lab: LabCli):
     program = f"{lab.write(code, 'own.py')}:main"
     done = lab.run("serve", program, "--name", lab.settings.name, "--vip-offset=2", "--exec", "true")
     assert done.returncode == 1
-    assert "error: services dns and own ask for 10.80.0.2, which belongs to the node daemon" in done.stderr
+    assert (
+        "error: services dns and own ask for 10.80.0.2, which belongs to the built-in services" in done.stderr
+    )

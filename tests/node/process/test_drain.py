@@ -22,7 +22,7 @@ def node_with(rows: Any, work: Any = set) -> Any:
     next_rows = Mock(side_effect=rows)
     ask = AsyncMock(side_effect=lambda what: {"shop": next_rows(what)})
     workers = SimpleNamespace(ask=ask, accepted_work=AsyncMock(side_effect=work))
-    return SimpleNamespace(view=None, stacks=[], registry=SimpleNamespace(bindings=list), workers=workers)
+    return SimpleNamespace(workers=workers)
 
 
 async def test_new_connections_do_not_delay_the_exit(caplog: pytest.LogCaptureFixture):
