@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from juneau.model.ids import Mac
 
 if TYPE_CHECKING:
+    from juneau.model.cluster import Subnet
     from juneau.model.virtual_service_settings import ServiceSettings
 
 GATEWAY: Final = 1
@@ -133,6 +134,11 @@ def service_mac(vpc: str, subnet: str, offset: int) -> Mac:
     tenant and the Pod's interface, which BPF writes into the Ethernet addresses.
     """
     return _mac(b"\x0a", vpc, subnet, str(offset))
+
+
+def service_mac_at(subnet: Subnet, ip: IPv4Address) -> Mac:
+    """Return the MAC for a service's address `ip` in the Subnet."""
+    return service_mac(subnet.vpc, subnet.name, int(ip) - int(subnet.cidr.network_address))
 
 
 def _mac(first_byte: bytes, *names: str) -> Mac:

@@ -23,6 +23,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple
 
+from juneau.model.addressing import service_mac_at
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import ServiceSpec, Vip
 from juneau.node.address_table import AddressTable, AddressTaken, AssignmentError, SubnetAddress
@@ -332,7 +333,7 @@ class AddressAssignments:
         for name, ip in self._reserved(subnet):
             in_subnet = subnet.address_of(name)
             if name in self.services and in_subnet and (subnet.vpc, in_subnet) not in view.pods_by_vpc_ip:
-                yield Vip(view.tenant(subnet), ip, subnet.service_mac(in_subnet), _DEFAULT_TAP)
+                yield Vip(view.tenant(subnet), ip, service_mac_at(subnet, in_subnet), _DEFAULT_TAP)
 
     def clear(self) -> None:
         self._table.stop_refusing(self._worker)

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 from types import MappingProxyType
 from typing import NamedTuple, TypeAlias
 
+from juneau.model.addressing import service_mac_at
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import Protocol, ServiceSpec, Vip, VirtualAddr
 from juneau.services.framework import Listener, VirtualService
@@ -109,7 +110,7 @@ def desired_bindings(
         # Record the service's addresses in this Subnet, even if it has no listener yet.
         vpcs[subnet.name] = vpc.name
         tenant = view.tenant(subnet)
-        mac = subnet.service_mac(ip)
+        mac = service_mac_at(subnet, ip)
         addresses[subnet.name] = (Vip(tenant, ip, mac),)
         if link_local is not None and link_local not in subnet.cidr:
             addresses[subnet.name] += (Vip(tenant, link_local, mac),)
