@@ -340,6 +340,7 @@ async def test_a_pause_follows_the_subnets_and_the_vpcs_that_the_node_uses(maps)
         # A Subnet may come before its VPC.
         for item in (green, replace(pod, name="other", vpc="b", subnet="green"), Vpc("b", 3)):
             await node.put(item)
+        assert tap_of(green) == 0
         await node.sync(node.view, [])
         assert (tap_of(BLUE), tap_of(green)) == (0, 0)
 
