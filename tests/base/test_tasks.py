@@ -136,7 +136,8 @@ async def test_a_task_needs_a_coroutine():
 
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt()])
 @pytest.mark.parametrize("place", ["callback", "task without the factory"])
-def test_the_loop_of_services_goes_on_after_an_exit(place, error, caplog):
+@pytest.mark.parametrize("seconds_left", [0, 0.01])
+def test_the_loop_of_services_goes_on_after_an_exit(place, error, seconds_left, caplog):
     def leave():
         raise error
 
@@ -151,7 +152,7 @@ def test_the_loop_of_services_goes_on_after_an_exit(place, error, caplog):
         else:
             await asyncio.wait([task := asyncio.Task(leave_in_task())])
             assert task.exception() is error
-        return await asyncio.sleep(0.001, "fine")
+        return await asyncio.sleep(seconds_left, "fine")
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         assert runner.run(main()) == "fine"

@@ -53,8 +53,9 @@ class RestartingLoop(_Loop):
                 return super().run_until_complete(main)
             except (SystemExit, KeyboardInterrupt) as error:
                 # `asyncio.Runner` cancels the main task at the first Ctrl-C, and raises at the second.
-                is_ending = main.done() or (isinstance(main, asyncio.Task) and main.cancelling())
-                if is_ending or not self.restarts:
+                is_interrupted = isinstance(main, asyncio.Task) and main.cancelling()
+                is_of_main = main.done() and (main.cancelled() or main.exception() is not None)
+                if is_interrupted or is_of_main or not self.restarts:
                     raise
                 log.error("%r is ignored, because other VPCs use this process", error, exc_info=error)
 
