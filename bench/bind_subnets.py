@@ -32,6 +32,7 @@ from juneau.packetplane import Nic, PlaneSettings
 from juneau.packetplane.plane import PacketPlane, cleanup
 from juneau.services.packages import packages
 from juneau.supervision.settings import WorkerSettings
+from juneau.supervision.worker_program import WorkerProgram
 from juneau.worker.load import ServiceReference
 
 BINDINGS: Final = 3
@@ -59,9 +60,12 @@ def view_of(count: int) -> ClusterView:
 async def measure(plane: PacketPlane, view: ClusterView, ifname: str, folder: Path) -> dict[str, float]:
     """Raises RuntimeError if a binding is missing."""
     node = Node(plane)
+    service = packages([ServiceReference("bench.service:Bench")], installed=False)
+    settings = WorkerSettings(folder)
+    worker = WorkerProgram(service, settings)
     try:
-        service = packages([ServiceReference("bench.service:Bench")], installed=False)
-        await node.workers.start(service, WorkerSettings(folder))
+        await node.workers.start(service, settings, own_launcher=worker.name)
+        worker.start()
         await node.sync(ClusterView(), [])
         await node.workers.wait_serving()  # the start of its process is not measured
 
@@ -78,6 +82,7 @@ async def measure(plane: PacketPlane, view: ClusterView, ifname: str, folder: Pa
             raise RuntimeError(f"{len(status)} bindings in {len(view.subnets)} Subnets")
         times = [await change(node, ifname) for _ in range(CHANGES)]
     finally:
+        await worker.stop()
         await node.close()
     return {"seconds": seconds, "change_ms": median(times) * 1000}
 

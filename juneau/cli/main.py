@@ -37,6 +37,7 @@ try:
         traffic_commands,
         validate,
         web_status_page,
+        worker,
     )
     from juneau.cli.command_list import CommandGroup
     from juneau.cli.escaped_output import escaped_output
@@ -63,7 +64,7 @@ class _TopLevel(CommandGroup):
             "status-page",
         ),
         "Tools": ("fuzz", "run", "packetdrill", "bench"),
-        "The cluster": ("doctor", "validate", "explain", "crds", "node", "controller", "webhook"),
+        "The cluster": ("doctor", "validate", "explain", "crds", "node", "worker", "controller", "webhook"),
     }
 
 
@@ -91,6 +92,7 @@ capture.register(app)
 doctor.register(app)
 crds.register(app)
 node.register(app)
+worker.register(app)
 controller.register(app)
 packetdrill.register(app)
 bench.register(app)

@@ -94,7 +94,7 @@ class NodeProcess:
         arguments += ["--tap", plane.tap_name, "--pins", plane.pin_path, "--parent", str(os.getpid())]
         arguments += ["--busy-poll-us", str(plane.busy_poll_us), "--slow-send-us", str(plane.slow_send_us)]
         arguments += ["--host-netns", str(namespaces.path(node_netns(self._settings.name)))]
-        arguments += ["--service-cidr", str(self._service_cidr)]
+        arguments += ["--service-cidr", str(self._service_cidr), "--no-workers"]
         arguments += [part for service in self._services for part in ("--service", service)]
         if self._workers is not None:
             arguments += self._workers.arguments()

@@ -1,21 +1,21 @@
-"""Non-blocking SOCK_SEQPACKET sockets at a path, which only root can open. Functions raise OSError."""
+"""Non-blocking SOCK_SEQPACKET sockets with file descriptors. Functions raise OSError."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 
-def listen(path: Path) -> socket.socket:
+def listen(path: Path, mode: int = 0o600) -> socket.socket:
     """Return a socket that listens at `path`. It replaces any socket that is already there."""
     path.unlink(missing_ok=True)
     with _new_socket(path) as (listener, address):
         listener.bind(address)
-        path.chmod(0o600)
+        path.chmod(mode)
         listener.listen(socket.SOMAXCONN)
         return listener
 
@@ -24,6 +24,28 @@ def connect(path: Path) -> socket.socket:
     with _new_socket(path) as (link, address):
         link.connect(address)
         return link
+
+
+def receive(link: socket.socket, most_bytes: int, most_fds: int) -> tuple[bytes, list[int]]:
+    """Return the next message and the file descriptors that came with it. What exceeds a limit is lost.
+
+    Raises BlockingIOError if no message is waiting, and EOFError if the other side has hung up.
+    """
+    try:
+        data, fds, _, _ = socket.recv_fds(link, most_bytes, most_fds)
+    except ConnectionError:
+        raise EOFError from None
+    for fd in fds:
+        os.set_inheritable(fd, False)
+    if not data:
+        close_all(fds)
+        raise EOFError
+    return data, fds
+
+
+def close_all(fds: Iterable[int]) -> None:
+    for fd in fds:
+        os.close(fd)
 
 
 @contextmanager

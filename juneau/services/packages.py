@@ -6,11 +6,13 @@ process of its own. Only a *lab*, which is a cluster on one machine, may let pac
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping, Sequence
 from importlib.metadata import EntryPoint
 from typing import Final, NamedTuple
 
 from juneau.services import isolation
+from juneau.services.framework import FIRST_FOREIGN_ID
 from juneau.services.isolation import GROUP
 from juneau.services.references import ServiceReference
 
@@ -129,3 +131,8 @@ def entry_points() -> list[EntryPoint]:
 
 def is_own(point: EntryPoint) -> bool:
     return point.module.partition(".")[0] == "juneau"
+
+
+def foreign_service_id(name: str) -> int:
+    """Return `FIRST_FOREIGN_ID` plus a 24-bit hash of a service's name. Two names can collide."""
+    return FIRST_FOREIGN_ID + zlib.crc32(name.encode()) % 2**24

@@ -1,6 +1,7 @@
 """How the code of a service says that it is not ready, and why. See docs/services/deploy.md#report-readiness.
 
-It is only reported. Pods still reach the service, because they have no other instance to go to.
+Pods still reach the service, because they have no other instance to go to. But a new version that is not
+ready does not replace one that is.
 """
 
 from __future__ import annotations

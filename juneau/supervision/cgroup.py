@@ -1,14 +1,14 @@
 """A cgroup for a worker and its child processes. See decision 0016.
 
-On cgroup v2, the daemon and not the kernel kills at a worker's memory limit. The worker's cgroup lies below
+On cgroup v2, the launcher and not the kernel kills at a worker's memory limit. The worker's cgroup lies below
 that of the daemon's container. If the kubelet asks for `memory.oom.group`, runc after 1.5.1 gives the
 container's systemd unit `OOMPolicy=kill`. systemd then ends the whole container as soon as the kernel has
 killed any process in it, so one worker would stop the services of all VPCs on the node.
 
 So the worker's limit is `memory.high`, at which the kernel reclaims and throttles, but does not kill. Twice a
-second, the daemon checks whether the group is more than 1 MiB above that limit. Page cache and reclaimable
+second, the launcher checks whether the group is more than 1 MiB above that limit. Page cache and reclaimable
 slabs do not count, because a worker that writes a large file fills its limit with them. If the group is above
-the limit, the daemon kills the process with the most resident memory, as the kernel would.
+the limit, the launcher kills the process with the most resident memory, as the kernel would.
 
 `memory.max` is 1.5 times the limit. A worker hardly gets there, because from about 20 % above `memory.high`,
 the kernel makes a thread sleep for 2 s after each 256 KiB. On cgroup v1, which has no `memory.high` and where
@@ -83,7 +83,7 @@ class ControlGroup:
         """
         # On cgroup v2, systemd may end the whole container if the kernel kills any process in it. So the
         # kernel only throttles the group at its limit (memory.high), and `enforce_memory_limit` kills. The
-        # higher memory.max still holds while the daemon is too busy for that.
+        # higher memory.max still holds while the launcher is too busy for that.
         memory_v2 = {"memory.max": memory_bytes * 3 // 2, "memory.high": memory_bytes}
         for controller, v1, v2 in (
             ("memory", {"memory.limit_in_bytes": memory_bytes}, memory_v2),

@@ -27,13 +27,14 @@ _PIECE: Final = 1 << 16
 
 
 class ChildProcess:
-    """A process in its own PID namespace: its descendants are killed when it exits."""
+    """A process whose descendants are killed when it exits."""
 
     def __init__(
         self,
         arguments: Sequence[str],
         fds: tuple[int, ...],
         *,
+        has_namespace: bool = True,
         limits_output: bool = True,
         env: Mapping[str, str] | None = None,
         name: str = "",
@@ -41,10 +42,14 @@ class ChildProcess:
         """Start the command `arguments`, which inherits the descriptors `fds`. `name` is the worker's name,
         which is added to the lines of output that lack it.
 
+        With `has_namespace`, which needs root, it gets a PID namespace. Otherwise it gets a process group,
+        and descendants that leave this group survive.
+
         If `limits_output` is False, the child inherits stdout and stderr instead of a rate-limited pipe, so
         it can keep writing after the daemon has exited.
         """
         self._name = name
+        self._has_namespace = has_namespace
         self._output = (subprocess.PIPE, subprocess.STDOUT) if limits_output else (None, None)
         loop = asyncio.get_running_loop()
         self.started: asyncio.Future[int] = loop.create_future()
@@ -71,13 +76,15 @@ class ChildProcess:
 
     def _run(self) -> None:
         try:
-            namespaces.unshare(_CLONE_NEWPID)
+            if self._has_namespace:
+                namespaces.unshare(_CLONE_NEWPID)
             process = subprocess.Popen(
                 self._arguments,
                 pass_fds=self._fds,
                 env=self._env,
                 stdout=self._output[0],
                 stderr=self._output[1],
+                process_group=None if self._has_namespace else 0,
             )
         except OSError as error:
             self._report(self.started, error)
@@ -90,6 +97,10 @@ class ChildProcess:
         if process.stdout is not None:
             with process.stdout as output:
                 _pass_on(output.fileno(), self._name)
+        if not self._has_namespace:
+            with suppress(ChildProcessError, ProcessLookupError):  # `kill` may have reaped it
+                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # so its id stays reserved
+                os.killpg(process.pid, signal.SIGKILL)
         code = process.wait()
         self.pid = 0
         self._report(self.ended, code)

@@ -1,4 +1,4 @@
-"""Timeouts for workers' responses and heartbeats.
+"""Timeouts for the heartbeats and the starts of workers.
 
 A worker's CPU time and sleep time count towards a timeout, but its time on the run queue does not. Each
 timeout also has a longer wall-clock limit.
@@ -8,16 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from juneau.linux import process_stat
 
-ANSWER_S: Final = 1.0
-LONGEST_S: Final = 5.0
-"""The longest wait for a worker's response, in wall-clock seconds. It is less than the 10 s for which CLI
-commands and Prometheus wait for the daemon.
-"""
 _STEP_S: Final = 0.1
 _WITHOUT_CPU_FACTOR: Final = 3
 """The wall-clock limit for the heartbeat of a process that is starved of CPU is its normal timeout times this
@@ -57,6 +51,7 @@ class HeartbeatTimeout:
 
     def __init__(self, pid: int, allowed_s: float) -> None:
         self._own_time = UnstarvedTime(pid)
+        self.spent_s = 0.0
         self._allowed_s = allowed_s
         self._end = time.monotonic() + max(_WITHOUT_CPU_FACTOR * allowed_s, _WITHOUT_CPU_S)
 
@@ -64,7 +59,8 @@ class HeartbeatTimeout:
         """Return whether the timeout has expired. Call it after each sleep, with its planned length as
         `step_s`.
         """
-        return self._own_time.after(step_s) > self._allowed_s or time.monotonic() > self._end
+        self.spent_s = self._own_time.after(step_s)
+        return self.spent_s > self._allowed_s or time.monotonic() > self._end
 
 
 async def sleep_for(pid: int, seconds: float) -> None:
@@ -74,35 +70,6 @@ async def sleep_for(pid: int, seconds: float) -> None:
     timeout = HeartbeatTimeout(pid, seconds)
     while not timeout.is_too_long(_STEP_S):  # noqa: ASYNC110 - /proc has no events
         await asyncio.sleep(_STEP_S)
-
-
-async def why_late(
-    answer: asyncio.Future[Any],
-    pid: int,
-    longest_s: float = LONGEST_S,
-    progress: Callable[[], int] = lambda: 0,
-) -> str:
-    """Wait for `answer`, the response of process `pid`. Return "" if it arrives in time, and otherwise why it
-    has not.
-
-    The wait ends after `longest_s` of wall-clock time, or after the process has run or slept for `ANSWER_S`
-    without progress. `progress` returns a number that grows while the process works.
-    """
-    clock = asyncio.get_running_loop().time
-    end = clock() + longest_s
-    spent_s = 0.0
-    own_time = UnstarvedTime(pid)
-    while not answer.done():
-        if spent_s >= ANSWER_S:
-            return "its event loop is blocked"
-        if clock() >= end:
-            return f"it has not responded in {longest_s:g} s"
-        before = progress()
-        await asyncio.wait([answer], timeout=_STEP_S)
-        if progress() != before:
-            own_time = UnstarvedTime(pid)
-        spent_s = own_time.after(_STEP_S)
-    return ""
 
 
 def cpu_seconds(pid: int) -> float:

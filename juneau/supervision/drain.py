@@ -10,6 +10,8 @@ log = logging.getLogger(__name__)
 
 DRAIN_S: Final = 20.0
 """How long a worker may drain after a reload or a new Secret, unless the daemon's `--drain` is longer."""
+IN_FLIGHT_S: Final = 5.0
+"""A replaced process stays for at least this many seconds, to answer the datagrams that it has received."""
 
 
 def is_unfinished(connection_row: object) -> bool:
@@ -28,7 +30,7 @@ def count_unfinished(connection_rows: Iterable[object]) -> int:
 
 def work_of(rows: Iterable[object]) -> set[tuple[str, str]]:
     """Return the service's name and the id in each row of a worker's untrusted response to "work"."""
-    return {(str(row[0]), str(row[1])) for row in rows if isinstance(row, list) and len(row) == 2}
+    return {(str(row[0]), str(row[1])) for row in rows if isinstance(row, list) and len(row) >= 2}
 
 
 def log_end(who: str, seconds: float, connections: int, work: Iterable[tuple[str, object]]) -> None:

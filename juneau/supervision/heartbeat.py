@@ -1,4 +1,4 @@
-"""The event loop of a process of services writes heartbeats to a pipe, and the daemon watches them."""
+"""The event loop of a process of services writes heartbeats to a pipe, and its parent watches them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import re
 import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from juneau.linux.thread_cpu_timer import ThreadCpuTimer
@@ -46,7 +46,7 @@ class Heartbeat:
         self.time_to_start_s: Callable[[], float | None] = lambda: None
         """Returns the time left for a start that may block the event loop, or None if there is none."""
         self.reports_task_switches = False
-        """Whether to tell the daemon when a blocked loop has gone on to another task.
+        """Whether to tell the parent when a blocked loop has gone on to another task.
 
         The tasks of many VPCs can wake in one iteration, for example when their database is back. Together
         they may take longer than the timeout, although none hangs, and would do so again after a restart.
@@ -97,13 +97,21 @@ class Heartbeat:
         timer.set(0)
 
     def pause(self) -> None:
-        """Tell the daemon to expect no heartbeats for now, because a debugger stops the event loop."""
+        """Tell the parent to expect no heartbeats for now, because a debugger stops the event loop."""
         self._silent_samples = math.inf
         self._write(_PAUSED)
 
     def _write(self, byte: bytes) -> None:
-        with suppress(BlockingIOError, BrokenPipeError):  # the daemon is busy, or has exited
+        with suppress(BlockingIOError, BrokenPipeError):  # the parent is busy, or has exited
             os.write(self.fd, byte)
+
+
+def open_pipe(ours: ExitStack, theirs: ExitStack) -> tuple[int, int]:
+    """Return the parent's and the process's end of a pipe for heartbeats, which the two stacks close."""
+    ends = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    ours.callback(os.close, ends[0])
+    theirs.callback(os.close, ends[1])
+    return ends
 
 
 def _read(fd: int) -> bytes:
@@ -128,7 +136,7 @@ async def watch(
     count: Callable[[str], None],
     *,
     kills_stopped: bool = False,
-    on_beat: Callable[[], None] = lambda: None,
+    set_silent: Callable[[bool, bool], None] = lambda is_silent, is_blocked: None,
     set_starting: Callable[[bool], None] = lambda is_starting: None,
 ) -> None:
     """Read the heartbeats of process `pid` from the pipe `fd`, and return when the caller must kill it.
@@ -140,7 +148,8 @@ async def watch(
 
     A heartbeat may ask for more time, for a start. `set_starting` is told whether the last one has.
 
-    `count` gets the events `worker.blocked` and `worker.killed`.
+    `set_silent` gets the values for `ProcessStatus.is_silent` and `is_blocked`. `count` gets the events
+    `worker.blocked` and `worker.killed`.
     """
     last = time.monotonic()
     allowed = START_S
@@ -155,7 +164,7 @@ async def watch(
         beats = beats.replace(_BUSY, b"")
 
         if beats:
-            on_beat()
+            set_silent(beats.endswith(_PAUSED), False)
             if is_blocked:
                 log.warning("worker %s was blocked for %.1f s", name, now - last)
             last = now
@@ -174,6 +183,8 @@ async def watch(
             log.error("worker %s: blocked for %.0f s, it is killed", name, now - last)
             count("worker.killed")
             return
+        if now - last > BLOCKED_S:
+            set_silent(True, silence.spent_s >= BLOCKED_S)
         if now - last > BLOCKED_S and allowed == kill_after_s and not is_blocked:
             is_blocked = True
             count("worker.blocked")

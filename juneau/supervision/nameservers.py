@@ -1,6 +1,6 @@
 """The copy of resolv.conf in a sandbox, which follows the machine's.
 
-A bind mount would not: network managers replace the file. So the daemon reads it, and sends each new text.
+A bind mount would not: network managers replace the file. So the parent reads it, and sends each new text.
 
 A worker's copy names the cluster DNS instead, so that a service finds its database. It does so only while
 that has a ready endpoint: at a node's start, or on a cluster without one, no lookup waits for it.

@@ -7,10 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from juneau.base.package_env import normalized as normalized
 from juneau.supervision import state_directories
+from juneau.worker_protocol import WORKER_SOCKETS
+from juneau.worker_protocol.shard import Shard
 
 if TYPE_CHECKING:
     from juneau.services.framework import VirtualService
@@ -24,21 +26,6 @@ NETNS_VARIABLE: Final = "JUNEAU_WORKER_NETNS"
 """The environment variable with which a lab, a simulated cluster on one machine, tells its node daemon the
 network namespace for the workers' sockets (`WorkerSettings.netns`).
 """
-
-
-class Shard(NamedTuple):
-    """The share of VPCs that one of a package's workers serves: those whose id modulo `of` is `number`. A VPC
-    never moves, because its state is in the worker.
-    """
-
-    number: int = 0
-    of: int = 1
-
-    def has(self, vpc_id: int) -> bool:
-        return vpc_id % self.of == self.number
-
-    def worker_name(self, package: str) -> str:
-        return f"{package}#{self.number + 1}" if self.number else package
 
 
 def why_one_worker(services: Sequence[VirtualService]) -> str:
@@ -179,7 +166,7 @@ def _netns_of_lab() -> Path | None:
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
     place: Path
-    """The mount point of each worker's root file system: a directory whose content workers do not need."""
+    """The directory of the daemon's sockets. It is also the mount point of each worker's root file system."""
     memory_bytes: int = 1 << 30
     """The number of bytes that each third-party worker may allocate, unless `options.memory` has a limit for
     its package.
@@ -194,9 +181,7 @@ class WorkerSettings:
     """Whether a third-party worker is started again when its source files have changed."""
     options: ServiceOptions = field(default_factory=ServiceOptions)
     built_in: ServicePackage | None = None
-    """The package of juneau's built-in services, such as DNS, if they are to run in a process of their own.
-    With None, no such process is started.
-    """
+    """The package of juneau's built-in services, such as DNS. With None, `Workers` starts no such process."""
     supervisor: int = 0
     """The pid of the process that restarts this daemon. The built-in services exit with it, or with the
     daemon if it is 0.
@@ -207,6 +192,14 @@ class WorkerSettings:
     """
     cluster_dns: IPv4Address | None = None
     """The nameserver of third-party workers, or None to look for the cluster DNS's Service."""
+
+    @property
+    def sockets(self) -> Path:
+        return self.place / WORKER_SOCKETS
+
+    def memory_of(self, package: ServicePackage) -> int:
+        mib = self.options.memory.get(normalized(package.name))
+        return self.memory_bytes if mib is None else mib << 20
 
     def arguments(self) -> list[str]:
         """Return the command-line options that reproduce these settings, for those that a lab's user can

@@ -6,7 +6,6 @@ import keyword
 import math
 import os
 import re
-import zlib
 from collections.abc import Mapping
 from ipaddress import IPv4Address
 from typing import Final
@@ -14,11 +13,11 @@ from typing import Final
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import Subnet
 from juneau.services.framework import (
-    FIRST_FOREIGN_ID,
     NotRunningYet,
     VirtualService,
     VpcService,
 )
+from juneau.services.packages import foreign_service_id
 
 START_TIMEOUT_S: Final = 600.0
 _START_TIMEOUT_VARIABLE: Final = "JUNEAU_START_TIMEOUT_S"
@@ -48,11 +47,6 @@ def id_of(service: VirtualService) -> int:
     """Return the number that identifies the service in BPF maps."""
     built_in = service._juneau_built_in_id
     return foreign_service_id(service.name) if built_in is None else built_in
-
-
-def foreign_service_id(name: str) -> int:
-    """Return `FIRST_FOREIGN_ID` plus a 24-bit hash of a service's name. Two names can collide."""
-    return FIRST_FOREIGN_ID + zlib.crc32(name.encode()) % 2**24
 
 
 def start_timeout_of(service: VirtualService) -> float | None:

@@ -1,1 +1,17 @@
-"""What the node daemon and a worker say to each other. Start reading at `messages`."""
+"""What the node daemon and a worker say to each other. Start reading at `attachment`, and then `messages`.
+
+A worker must keep working with the daemons of later releases, so a change here keeps these rules:
+
+- Each side ignores the messages, fields and kinds of objects that it does not know. So give a new field a
+  default, and never rename a field or change its meaning. That includes the classes of `messages.KINDS`.
+- Raise `attachment.PROTOCOL` only if ignoring a change would be unsafe. Each package must then be built
+  again.
+- The daemon trusts nothing that a worker sends.
+
+tests/promises/stored has a transcript of each release's protocol, which both sides must still understand.
+"""
+
+from typing import Final
+
+WORKER_SOCKETS: Final = "workers"
+"""The name of the directory beside the daemon's control socket that has a subdirectory for each package."""

@@ -1,7 +1,7 @@
 """A package's own metrics, on their way from `prometheus_client` in its worker to the daemon.
 
 The worker responds with rows: a `family`, then each `sample` of it; or a `problem`. The daemon trusts none of
-them. See docs/services/deploy.md.
+them, and ignores further members at the end of a row. See docs/services/deploy.md.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ async def checked(rows: Iterable[Any], ours: dict[str, str], quota: Quota) -> Pa
     series = 0
     async for row in paced(rows):
         match row:
-            case "family", str(name), str(kind), str(text):
+            case "family", str(name), str(kind), str(text), *_:
                 family = PackageFamily(name, kind, text, {})
                 why = _family_problem(family, names)
                 if why:
@@ -111,7 +111,7 @@ async def checked(rows: Iterable[Any], ours: dict[str, str], quota: Quota) -> Pa
                     family = None
             case "sample", *_:
                 pass  # of a family that was refused
-            case "problem", str(text):
+            case "problem", str(text), *_:
                 found.problems.append(ascii(text[:300])[1:-1])
             case _:
                 found.problems.append(f"the worker has sent {row!r:.100}")
@@ -135,7 +135,7 @@ def _add_sample(family: PackageFamily, sample: list[Any], ours: dict[str, str]) 
     Raises ValueError if the sample is invalid, or OverflowError if its value is too large for a float.
     """
     match sample:
-        case [str(name), dict(labels), int() | float() as value]:
+        case [str(name), dict(labels), int() | float() as value, *_]:
             pass
         case _:
             raise ValueError(f"{sample!r:.100} is no sample")

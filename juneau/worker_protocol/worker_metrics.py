@@ -26,10 +26,18 @@ for the time that a VPC has taken. Members that do not apply are 0 or "".
 Counters: TypeAlias = Mapping[Source, Counter[str]]
 
 
+_COUNTER_FIELDS: Final = ("source", "vpc_id", "subnet_id", "service", "events")
+
+
+def counter_row(source: Source, events: Mapping[str, int]) -> dict[str, Any]:
+    return dict(zip(_COUNTER_FIELDS, (*source, dict(events)), strict=True))
+
+
 def counters_of(rows: list[Any]) -> Counters:
     found = {}
     count = 0
-    for source, vpc_id, subnet_id, service, events in rows:
+    for row in rows:
+        source, vpc_id, subnet_id, service, events = (row.get(name) for name in _COUNTER_FIELDS)
         counted = Counter({str(event): int(number) % 2**63 for event, number in events.items()})
         found[str(source), int(vpc_id), int(subnet_id), str(service)] = counted
         count += len(counted)
@@ -104,16 +112,15 @@ class Usage(NamedTuple):
     def share(self) -> float:
         return self.used / self.limit
 
+    def checked(self) -> Usage:
+        """Return a usage that a worker has reported. Raises ValueError if it is impossible."""
+        if not (0 <= self.used < 2**63 and 0 < self.limit < 2**63):
+            raise ValueError(f"usage of {self.resource} is out of range")
+        return self
+
     def __str__(self) -> str:
         if self.resource is Resource.MEMORY:
             return f"{self.used >> 20} of {self.limit >> 20} MiB of memory (see serviceMemoryMiB)"
         if self.resource is Resource.THREADS:
             return f"{self.used} of {self.limit} threads and processes"
         return f"{self.used} of {self.limit} open files and sockets"
-
-
-def usage_from_json(resource: str, used: int, limit: int) -> Usage:
-    """Check a worker's report. Raises ValueError."""
-    if not (0 <= used < 2**63 and 0 < limit < 2**63):
-        raise ValueError(f"usage of {resource} is out of range")
-    return Usage(Resource(resource), int(used), int(limit))

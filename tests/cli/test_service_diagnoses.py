@@ -15,7 +15,7 @@ from juneau.model.addressing import InstalledService
 from juneau.model.virtual_service_settings import ServiceSettings, SettingsPart
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.worker_state import WorkerState
-from juneau.supervision.settings import Shard
+from juneau.worker_protocol.shard import Shard
 from tests.cli.simulated_cluster import READY, network, ours, pod, world
 
 ADDRESS = "10.80.0.4"

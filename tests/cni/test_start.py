@@ -19,6 +19,7 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import BpfMap
 from juneau.services.packages import packages as find_packages
 from juneau.supervision.settings import WorkerSettings
+from juneau.supervision.worker_program import WorkerProgram
 from juneau.worker import load
 from tests.cni.cni_harness import NODE, cni_harness, pings, start
 from tests.manifests.manifest_text import pod, service, subnet, vpc
@@ -146,7 +147,7 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
     async with cni_harness(node) as world:
         await world.stop()
         refuse(monkeypatch, node.directory, "skgid")
-        raising("node.workers.process_launcher.ChildProcess")(monkeypatch, world)
+        raising("supervision.supervised_process.ChildProcess")(monkeypatch, world)
         workers = WorkerSettings(node.directory)
         world.daemon = Daemon(replace(world.settings, workers=workers), world.store, packages=packages)
         await world.daemon.start()
@@ -154,7 +155,7 @@ async def test_processes_of_services_that_cannot_start_or_be_confined_are_named(
         await names(world, "tap: worker built-in failed: OSError(12, 'planted')")
 
 
-async def test_a_worker_gets_its_network_once_its_rules_can_be_written(node, monkeypatch):
+async def test_a_worker_starts_only_once_its_rules_can_be_written(node, monkeypatch):
     source = Path(__file__).parents[1] / "lab/well_behaved_service.py"
     packages = find_packages([load.ServiceReference(f"{source}:Neighbour")])
     async with cni_harness(node) as world:
@@ -162,18 +163,17 @@ async def test_a_worker_gets_its_network_once_its_rules_can_be_written(node, mon
         settings = replace(world.settings, workers=WorkerSettings(node.directory))
         world.daemon = Daemon(settings, world.store, packages=packages)
 
-        def interfaces_of_worker():
-            lines = Path(f"/proc/{worker.pid}/net/dev").read_text().splitlines()
-            return [line.split(":")[0].strip() for line in lines]
+        program = WorkerProgram(packages, settings.workers)
+        try:
+            with monkeypatch.context() as patch:
+                refuse(patch, node.directory, "skgid")
+                await world.daemon.start()
+                program.start()
+                [worker] = world.daemon.node.workers.third_party
+                await until(lambda: "cannot write the egress rules" in worker.problem)
+                await names(world, "workers: write the nftables table inet juneau_")
+                assert not worker.pid
 
-        with monkeypatch.context() as patch:
-            refuse(patch, node.directory, "skgid")
-            await world.daemon.start()
-            [worker] = world.daemon.node.workers.third_party
-            await until(lambda: worker.serving)
-            await names(world, "workers: write the nftables table inet juneau_")
-            assert worker.tap_name not in interfaces_of_worker()
-
-        await until(lambda: world.daemon.is_ready)
-        await until(lambda: worker.tap_name in interfaces_of_worker())
-        assert not worker.counters["worker.restarts"]
+            await until(lambda: world.daemon.is_ready and worker.serving)
+        finally:
+            await program.stop()

@@ -14,7 +14,7 @@ from juneau.netstack.aio.io_scheduler import Scheduler
 from juneau.netstack.types import TxPacket
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender
-from juneau.worker.members import foreign_service_id
+from juneau.services.packages import foreign_service_id
 from tests.guard.guard_allocations import Allocations
 from tests.guard.guard_counts import measure
 from tests.guard.guard_limits import exceeded

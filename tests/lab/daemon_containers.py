@@ -24,6 +24,14 @@ _OBJECTS = yaml.safe_load_all((ROOT / "deploy/node.yaml").read_text())
 SERVING = "handover: the services of this daemon answer"
 
 
+def _children(pid):
+    return [
+        int(each)
+        for path in Path(f"/proc/{pid}/task").glob("*/children")
+        for each in read_if_there(path).split()
+    ]
+
+
 class Container:
     def __init__(self, node, *options, fault=""):
         self._folder = node.lab.folder / f"daemon{len(node.containers)}"
@@ -56,6 +64,10 @@ class Container:
     def backdate_heartbeat(self):
         os.utime(self._folder / "ready", (0, time.time() - 30))
 
+    def worker_pids(self):
+        """Return the grandchildren of the daemon, which are the processes that its `juneau worker` runs."""
+        return [pid for child in _children(self.process.pid) for pid in _children(child)]
+
     def is_stopped(self):
         return "(stopped)" in read_if_there(Path(f"/proc/{self.process.pid}/status"))
 
@@ -70,15 +82,17 @@ class Node:
     def __init__(self, lab):
         """The lab's own daemon hands over and is then stopped, because the lab would restart a killed one."""
         self.lab, self.containers = lab, []
-        self.first, *self._services = lab.pids()
+        self.first, self._built_in, *_ = lab.pids()
         self.command = Path(f"/proc/{self.first}/cmdline").read_text().split("\0")[:-1]
+        self._launcher = lab.status()["launcherPid"]
+        self.command.remove("--no-workers")
         self.command[self.command.index("--parent") + 1] = "0"
 
     def start(self):
         self.active = Container(self)
         wait_until(self.active.is_ready)
-        for pid in self._services:
-            os.kill(pid, signal.SIGKILL)
+        os.kill(self._built_in, signal.SIGKILL)
+        os.kill(self._launcher, signal.SIGTERM)
         wait_until_gone(self.draining)
         os.kill(self.first, signal.SIGSTOP)
 

@@ -45,9 +45,9 @@ echo = socket.create_connection(("10.80.0.21", 7200), 60)
 response = urllib.request.urlopen("http://{WEB}/?mb={_MEGABYTES}", timeout=60)
 crc = zlib.crc32(response.read(1000))
 print("started", flush=True)
-if sys.stdin.readline() == "echo\\n":
-    echo.send(b"x")
-    assert echo.recv(1) == b"x"
+sys.stdin.readline()
+echo.send(b"x")
+assert echo.recv(1) == b"x"
 print(zlib.crc32(response.read(), crc))
 """
 
@@ -113,11 +113,11 @@ def no_query_lost(lab, *servers, rate=100, name="a", domain="example.com"):
 
 
 @contextmanager
-def no_connection_lost(lab, *, to_worker=True):
+def no_connection_lost(lab):
     """A download through the proxy, and a connection to the third-party service, are idle meanwhile."""
     with _client(lab, "-c", _DOWNLOAD) as client:
         yield
-        output, errors = client.communicate("echo\n" if to_worker else "\n", timeout=150)
+        output, errors = client.communicate("\n", timeout=150)
     assert output == f"{zlib.crc32(b''.join(proxy_peers.megabytes(_MEGABYTES)))}\n", errors
 
 

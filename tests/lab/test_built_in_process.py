@@ -122,12 +122,12 @@ def test_all_services_answer_while_the_daemon_is_stopped(shared):
 
 
 def test_the_next_daemon_adopts_the_process_with_its_connections(shared):
-    daemon, services, _ = shared.pids()
-    with no_query_lost(shared, DNS), no_connection_lost(shared, to_worker=False):
+    daemon, services, worker = shared.pids()
+    with no_query_lost(shared, DNS, ECHO), no_connection_lost(shared):
         os.kill(daemon, signal.SIGKILL)
         wait_until(lambda: shared.log().count("the services of this daemon answer") == 2)
         check_new_pod(shared, "after-daemon")
-    assert shared.status()["servicesPid"] == services
+    assert shared.pids()[1:] == [services, worker]
 
 
 @pytest.mark.parametrize("turn", ["adopted", "child"])

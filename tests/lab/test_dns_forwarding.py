@@ -30,7 +30,7 @@ NAMESERVER_CPU = [*CLIENT_CPU, "nice", "-n", "-20"] if CLIENT_CPU else []
 """For measurements: a real nameserver takes no CPU from the node, and does not wait for the flooding Pod."""
 OWN_RESOLV_CONF = """
 from pathlib import Path
-from juneau.node.workers import nameservers
+from juneau.supervision import nameservers
 nameservers._RESOLV_CONF = nameservers._REAL_RESOLV_CONF = Path(__file__).with_name("resolv.conf")
 """
 BURST = r"""

@@ -72,7 +72,7 @@ def test_an_upgrade_loses_no_query_and_no_connection(node):
             old.backdate_heartbeat()
             wait_until(lambda: old.passes("livenessProbe"))
             old.process.terminate()
-            wait_until(lambda: "exiting when 2 connections" in old.log())
+            wait_until(lambda: "exiting when 1 connections" in old.log())  # the worker waits for the other
         with no_connection_lost(lab):  # these begin during the drain, and outlast it
             assert old.process.wait(120) == 0
             wait_until_gone(node.draining)
@@ -96,7 +96,7 @@ def test_a_broken_version_gets_no_packet(node, fault, error, monkeypatch, tmp_pa
         assert old.is_ready()
         wait_until(lambda: old.log().count(SERVING) > served)
     assert error in new.log().partition("error: take over the node: ")[2]
-    assert node.lab.pids() == pids
+    wait_until(lambda: node.lab.pids() == pids)  # the worker attaches again
 
 
 def test_dns_does_not_wait_for_a_slow_worker_once_the_old_services_are_gone(node):
@@ -125,7 +125,8 @@ def test_a_slow_service_stops_the_rollout_and_nothing_else(node):
             )
         )
         assert (old.is_ready(), new.is_ready()) == (True, False)
-        os.kill(lab.pids()[-1], signal.SIGUSR2)
+        [slow] = new.worker_pids()
+        os.kill(slow, signal.SIGUSR2)
         wait_until(new.is_ready)
     old.kill()
     check_new_pod(lab, "meanwhile")
@@ -165,7 +166,7 @@ def test_a_new_daemon_that_is_deleted_gives_the_node_back(node):
         wait_until(new.is_ready)
         new.process.terminate()
         assert new.process.wait(120) == 0
-    assert node.lab.pids() == pids
+    wait_until(lambda: node.lab.pids() == pids)
 
 
 @pytest.mark.parametrize("victim", ["new", "old"])

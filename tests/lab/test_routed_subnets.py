@@ -12,7 +12,7 @@ import pytest
 
 from bench.peers.nodes import NODES
 from juneau.control.api.resources import NetworkPolicy, VpcEndpoint
-from juneau.node.workers.egress_rules import BUILT_IN_UID, FIRST_UID
+from juneau.supervision.config import BUILT_IN_UID, FIRST_UID
 from tests.lab.routed_nodes import (
     CLUSTER_IP,
     DB,

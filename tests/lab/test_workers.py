@@ -114,14 +114,15 @@ result = child.exitcode
     assert run(shared, code) == "7"
 
 
-def test_the_status_names_a_worker_that_sends_heartbeats_but_no_responses(shared: LabCli) -> None:
+def test_a_worker_that_sends_heartbeats_but_does_not_read_is_named_and_then_replaced(shared: LabCli) -> None:
+    pid = worker(shared)["pid"]
     run(shared, MAPS + "maps._tell.__self__._channel.transport.pause_reading()")
-    try:
-        status = shared.json("lab", "status")
-    finally:
-        run(shared, MAPS + "maps._tell.__self__._channel.transport.resume_reading()")
-    [late] = [row["service"] for row in status["services"] if row["error"] == "it has not responded in 5 s"]
-    assert late.endswith("eval_service.py")
+    [late] = [row for row in shared.status()["services"] if row["error"] == "it has not responded in 5 s"]
+    assert late["service"].endswith("eval_service.py")
+
+    wait_until(lambda: worker(shared)["pid"] not in (0, pid))
+    assert "was stopped (it sends heartbeats, but does not read what the daemon sends)" in shared.log()
+    wait_until(lambda: run(shared, "result = 'works'") == "works")
 
 
 @pytest.mark.measures

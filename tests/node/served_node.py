@@ -20,6 +20,7 @@ from juneau.worker.process.built_in_process import BuiltInProcess
 from juneau.worker.process.metrics_collector import MetricsCollector
 from juneau.worker.process.stacks import Stacks
 from juneau.worker.process.view_replica import ViewReplica
+from juneau.worker_protocol.messages import ViewFields
 from juneau.worker_protocol.package_metrics import Quota
 from juneau.worker_protocol.worker_metrics import counters_of
 
@@ -117,10 +118,10 @@ class ServedNode(Node):
     async def _send_view(self):
         if self.view is not self._sent_view:
             self._sent_view = self.view
-            fields = ("namespaces", "node", "service_cidr", "only_used", "domain", "tenancy")
-            self.process.receive(("view", {name: getattr(self.view, name) for name in fields}))
+            fields = ViewFields(*(getattr(self.view, name) for name in ViewFields._fields))
+            self.process.receive(("view", fields))
             self.process.receive(("items", self.view.items()))
-            self.process.receive(("synced", None))
+            self.process.receive(("synced",))
 
     async def _ask(self, what):
         return {"built-in": await self.process.rows(what)}

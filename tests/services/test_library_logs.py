@@ -28,7 +28,7 @@ class Shop(VpcService):
 WORKER = """
 import sys
 from juneau.base import log_levels
-from juneau.services import load
+from juneau.worker import load
 from juneau.worker.servers import own_log
 
 log_levels.configure("%(name)s")

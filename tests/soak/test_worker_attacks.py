@@ -23,7 +23,8 @@ _CHANNEL: Final = (
     MAPS
     + """
 import json, os
-from juneau.node.workers import messages
+from juneau.model.ids import TenantId, Vip
+from juneau.worker_protocol import messages
 channel = maps._tell.__self__._channel.get_extra_info('socket').fileno()
 def flood(message):
     while True:
@@ -55,9 +56,9 @@ for each in kept: each.bind(('0.0.0.0', 0))
 import time; time.sleep(3)
 """,
     "asks for addresses without end": _CHANNEL
-    + "flood(messages.packed_json(('vip', [2, 2, '10.80.0.2', '0a:00:00:00:00:01'], True)))",
-    "claims names without end": _CHANNEL + "flood(messages.packed_json(('services', ['x' * 30000])))",
-    "sends long messages": _CHANNEL + "flood(messages.packed_json(('answer', 0, [[]] * 8000)))",
+    + "flood(messages.packed_report(('vip', Vip(TenantId(2, 2), '10.80.0.2', '0a:00:00:00:00:01'), True)))",
+    "claims names without end": _CHANNEL + "flood(messages.packed_report(('services', ['x' * 30000])))",
+    "sends long messages": _CHANNEL + "flood(messages.packed_report(('answer', 10**9, [[]] * 8000)))",
     "sends captured packets that nobody wants": _CHANNEL
     + "flood(messages.packed_packet(bytes(65000), 1, 1, '', is_outgoing=True))",
     "writes garbage to its TAP": TAP + "while True: os.write(tap, os.urandom(1500))",

@@ -35,7 +35,7 @@ from juneau.lab.kube.pod_service_emulation import LabAdmission
 from juneau.lab.state import LabError
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.nftables import Chain, Rules, Table
-from juneau.node.workers import egress_rules
+from juneau.supervision.config import FIRST_UID
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ def _route_workers() -> None:
             ipr.addr("replace", index=index, address=_ADDRESS)
             ipr.route("replace", dst="0.0.0.0/0", gateway=_GATEWAY, table=_WORKERS_TABLE)
             if not any(rule.get("priority") == _AFTER_MAIN for rule in ipr.get_rules()):
-                users = f"{egress_rules.FIRST_UID}:{2**32 - 2}"
+                users = f"{FIRST_UID}:{2**32 - 2}"
                 ipr.rule("add", priority=_AFTER_MAIN, table=_WORKERS_TABLE, uid_range=users)
     except (OSError, NetlinkError, ValueError) as error:
         raise LabError(f"connect the uplink: add the route for workers: {error}") from error

@@ -100,7 +100,7 @@ def _of_worker_limits(node: Node) -> Iterator[Family]:
     limits = {}
     for worker in node.workers.third_party:
         if worker.serving is not None:
-            for usage in worker.serving.usage.values():
+            for usage in worker.serving.status.usage:
                 used[worker.name, usage.resource.value] = usage.used
                 limits[worker.name, usage.resource.value] = usage.limit
 

@@ -123,7 +123,9 @@ async def _open_connections(node: Node) -> Counter[tuple[str, str]]:
     found: Counter[tuple[str, str]] = Counter()
     async for row in worker_rows(node, "open"):
         match row:
-            case (str(service), int(subnet_id), int(number)) if 0 < number < 1 << 32:
+            case {"service": str(service), "subnet_id": int(subnet_id), "connections": int(number)} if (
+                0 < number < 1 << 32
+            ):
                 found[service, names(node.view, subnet_id)[1]] += number
     return found
 

@@ -1,7 +1,7 @@
 """The daemon's side of the process of the built-in services. See decision 0058.
 
-It is supervised like a worker. But its TAP is the default one, it gets a packet socket for each Pod
-and a few maps, and it outlives a crash of the daemon, whose successor adopts it.
+The daemon launches and supervises this process itself. Its TAP is the default one, it gets a packet socket
+for each Pod and a few maps, and it outlives a crash of the daemon, whose successor adopts it.
 """
 
 from __future__ import annotations
@@ -10,30 +10,38 @@ import asyncio
 import json
 import logging
 import os
+import pickle
 import socket
 import threading
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
-from pathlib import Path
-from typing import Any, Final
+from contextlib import ExitStack
+from dataclasses import asdict
+from typing import Any, Final, NamedTuple
 
 from juneau.linux import unix_sockets
 from juneau.linux.libc import pidfd_open
+from juneau.model.cluster import Item
 from juneau.model.ids import Vip
 from juneau.node.address_table import AssignmentError
-from juneau.node.workers import dns_self_test, egress_rules, orphan_process_discovery
-from juneau.node.workers.channel_to_worker import NoAnswer
-from juneau.node.workers.service_process_handle import Connection, ProcessHandle, Request
+from juneau.node.workers import dns_self_test, orphan_process_discovery
+from juneau.node.workers.channel_to_worker import NoAnswer, Streams
+from juneau.node.workers.service_process_handle import ProcessHandle, Request
 from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.bpf.maps import ELEMENT_COMMANDS
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io import packet_socket
+from juneau.packetplane.io.tap import Tap
 from juneau.services.framework import QuestionError
 from juneau.services.metrics import Family
+from juneau.services.packages import ServicePackage
+from juneau.supervision import heartbeat
 from juneau.supervision.child_process import AdoptedProcess
+from juneau.supervision.config import BUILT_IN_UID, BuiltInConfig, Profile, WorkerConfig, sandbox_of
 from juneau.supervision.settings import WorkerSettings
-from juneau.worker_protocol.messages import BuiltInConfig, FdCommand, Profile, WorkerConfig, send_fds
+from juneau.supervision.supervised_process import SupervisedProcess
+from juneau.supervision.supervisor import Supervisor
+from juneau.worker_protocol import messages
+from juneau.worker_protocol.shard import Shard
 from juneau.worker_protocol.worker_metrics import MALFORMED, family_from_json
 
 log = logging.getLogger(__name__)
@@ -60,13 +68,36 @@ _PROFILE: Final = Profile(
 )
 
 
+def packed(command: messages.Command) -> bytes:
+    return messages.framed(pickle.dumps(command))
+
+
+class Running(NamedTuple):
+    """The process, and the daemon's channel to it."""
+
+    process: SupervisedProcess
+    handle: ProcessHandle
+
+
 class BuiltInWorker(Worker):
-    def __init__(self, config: WorkerConfig, context: WorkerContext, settings: WorkerSettings) -> None:
-        sandbox = config.sandbox._replace(uid=egress_rules.BUILT_IN_UID, has_network=True)
-        config = config._replace(profile=_PROFILE, sandbox=sandbox, reload=False, link_local=())
-        super().__init__(config, context, settings.kill_after_s)
+    """Call `start` once, and `stop` in any case."""
+
+    def __init__(self, package: ServicePackage, context: WorkerContext, settings: WorkerSettings) -> None:
+        super().__init__(package, Shard(), context)
+        sandbox = sandbox_of(settings, package, ())._replace(uid=BUILT_IN_UID)
+        memory_bytes = settings.memory_of(package)
+        self._config = WorkerConfig(
+            package, sandbox, self._plane.settings, {}, (), memory_bytes, profile=_PROFILE
+        )
+        self._kill_after_s = settings.kill_after_s
         self._directory = settings.place
-        self._supervisor = settings.supervisor or os.getpid()
+        self._container = settings.supervisor or os.getpid()
+        self._supervisor = Supervisor(self.name, self._launch, self.count, self._processes)
+        self._supervisor.on_status = self._on_status
+        self._running: Running | None = None
+        self._tap: Tap | None = None
+        """The TAP of the process, unless that was adopted. After a crash, it queues packets for the next one.
+        """
         self._assignments.is_built_in = True
         self._maps = [self._plane.maps.opened[spec] for spec in WRITABLE_MAPS]
         self._maps.append(self._plane.read_only_callers())
@@ -84,6 +115,9 @@ class BuiltInWorker(Worker):
         for request in refused:
             if self.serving is not None:
                 self.on_request(self.serving, request)
+
+    def _is_wanted(self, item: Item) -> bool:
+        return True
 
     def _on_refused(self, process: ProcessHandle, request: Request, error: AssignmentError) -> None:
         self._refused[request] = str(error)
@@ -143,45 +177,116 @@ class BuiltInWorker(Worker):
     # Handover
 
     async def verify(self) -> str:
-        problem = await super().verify()
-        process = self._processes.latest
-        if problem or process is None:
+        """Wait until the process is ready to serve, or has failed. Return why it must not replace that of the
+        running daemon in a takeover, or "" if it may.
+        """
+        await self._processes.until(
+            lambda: (
+                self.problem or (self._running and not self._replacement.is_starting(self._running.handle))
+            )
+        )
+        if self.problem or self._running is None:
+            return self.problem
+        process, handle = self._running
+        problem = self._replacement.regression(handle)
+        if problem:
             return problem
-        process.channel.write(("serve",))
-        return await dns_self_test.run(process, self._plane.settings, self._context.view().domain)
+        handle.channel.write(("serve",))
+        return await dns_self_test.run(
+            handle, process.link, self._plane.settings, self._context.view().domain
+        )
 
-    take_over = Worker.serve  # `Workers` has called `verify`
-
-    def _on_ready(self, process: ProcessHandle) -> None:
+    def _choose(self) -> None:
         """Promote the process without a trial. In a takeover, the self-test of `verify` takes its place."""
-        self._promote(process)
-
-    async def release(self) -> None:
-        await super().release()
-        if self.serving is not None:  # the next daemon's process will use the DNS cache
-            self.serving.channel.write(("freeze",))
+        latest = self._processes.latest
+        if self._may_serve and self.serving is None and latest is not None and latest.channel.is_ready:
+            self._promote(latest)
 
     def _move_addresses(self, process: ProcessHandle) -> None:
-        _send(process, ("prune",))
+        assert self._running is not None
+        self._running.process.update(has_served=True)
+        self._supervisor.update(problem="")
+        self._running.process.send(("prune",))
         process.channel.write(("serve",))
         self._assign_all(process)
         self._plane.handover.set_default_tap(process.tap_ifindex)
 
-    async def _refuse_during_outage(self) -> None:
-        """Do nothing, because no other process could refuse connections. The TAP queues packets for the next
-        one.
-        """
+    async def release(self) -> None:
+        """Keep the process only if it has the traffic."""
+        await super().release()
+        if self._running is None:
+            self._close_unused_tap()
+            return
+        process, handle = self._running
+        if handle.has_served:
+            self._processes.serving = self._processes.latest  # one that was adopted may not be promoted yet
+            handle.channel.write(("freeze",))  # the next daemon's process will use the DNS cache
+        else:
+            await process.stop()
+
+    def pass_on(self) -> tuple[Running | None, Tap | None]:
+        """Give up the process and its TAP, for the `start` of another worker. Call it after `release`."""
+        passed = self._running, self._tap
+        self._running = self._tap = None
+        for handle in self._processes:
+            self._processes.remove(handle)
+        return passed
+
+    async def stop(self) -> None:
+        await super().release()
+        if self._running is not None:
+            await self._running.process.stop()
+        self._close_unused_tap()
+        self._assignments.clear()
 
     # Starting and adopting
 
-    def _own(self, process: ProcessHandle) -> ProcessHandle:
-        _send(process, ("maps",), [each.fd for each in self._maps])  # a migration may have replaced them
-        process.channel.write(("thaw",))
-        super()._own(process)
+    def start(self, earlier: BuiltInWorker | None = None) -> None:
+        """Keep a process running from now on. Continue with that of `earlier`, which was released."""
+        running, self._tap = earlier.pass_on() if earlier else (None, None)
+        if running is not None:
+            running.handle.channel.forget_view()
+            self._supervisor.latest = running.process
+            self._adopt(running)
+        self._tasks.start(self._supervisor.run())
+
+    def count(self, event: str) -> None:
+        self.counters[event] += 1
+
+    def _on_status(self) -> None:
+        self._processes.parent = self._supervisor.status
+
+    def on_change(self, process: SupervisedProcess) -> None:
+        if self._running is not None and self._running.process is process:
+            handle = self._running.handle
+            handle.status = process.status
+            if process.has_exited:
+                self._running = None
+                handle.channel.hang_up()
+                if self._is_released:
+                    self._close_unused_tap()
+        self._processes.notify()
+
+    def _close_unused_tap(self) -> None:
+        if self._tap is not None and self._running is None:
+            self._tap.close()
+            self._tap = None
+
+    def on_exit(self, process: ProcessHandle) -> None:
+        if process in self._processes:
+            super().on_exit(process)
+        if self._running is not None and self._running.handle is process:
+            self._running.process.on_detached(process.channel.fault)
+
+    def _adopt(self, running: Running) -> None:
+        process, handle = self._running = running
+        process.parent = self
+        process.send(("maps",), [each.fd for each in self._maps])  # a migration may have replaced them
+        handle.channel.write(("thaw",))
+        self._own(handle)
         for ifindex in self._plane.ifindexes:
             self._send_path(ifindex)
-        self._in_background(self._fail_over_to(process))
-        return process
+        self._tasks.start(self._fail_over_to(handle))
 
     async def _fail_over_to(self, process: ProcessHandle) -> None:
         """While `process` is starting, make its TAP the default one if the current default TAP no longer
@@ -190,58 +295,79 @@ class BuiltInWorker(Worker):
         The process would otherwise get packets only once it serves, which may take long: that waits for the
         node's sync, and in a takeover for the other workers.
         """
-        while process is self._processes.successor:
+        while process in self._processes and process is not self.serving:
             if not name_of(self._plane.tap_ifindex):
                 self._plane.handover.set_default_tap(process.tap_ifindex)
             await asyncio.sleep(_FAILOVER_POLL_S)
 
-    async def _start_process(self) -> ProcessHandle:
-        with ExitStack() as resources:
-            found = orphan_process_discovery.find(self._directory, self._supervisor)
+    async def _launch(self) -> SupervisedProcess:
+        with ExitStack() as resources, ExitStack() as theirs:
+            streams = await Streams.open(theirs)
+            resources.callback(streams.writer.transport.abort)
+            found = orphan_process_discovery.find(self._directory, self._container)
             if found is None:
-                process, path = await self._start_new(resources)
-                _connect(process, path)
-                return process
-            path, pid, tap_ifindex = found
-            with ExitStack() as theirs:
-                connection, fds = await Connection.open(resources, theirs)
-                process = ProcessHandle(
-                    self, AdoptedProcess(pid), connection, tap_ifindex, resources.pop_all()
+                process, tap_ifindex = await self._start_new(resources)
+                fds = [streams.other_end]
+            else:
+                path, pid, tap_ifindex = found
+                resources.callback(path.unlink, missing_ok=True)
+                link = resources.enter_context(unix_sockets.connect(path))
+                beat, other_beat = heartbeat.open_pipe(resources, theirs)
+                process = SupervisedProcess(
+                    self,
+                    self._config,
+                    AdoptedProcess(pid),
+                    link,
+                    beat,
+                    resources.pop_all(),
+                    self._kill_after_s,
                 )
-                process.has_served = True
-                _connect(process, path)
-                _send(process, ("attach",), fds)
-        log.info("the built-in services go on in process %d", pid)
+                process.update(has_served=True)
+                fds = [streams.other_end, other_beat]
+                log.info("the built-in services go on in process %d", pid)
+            process.link.setsockopt(socket.SOL_SOCKET, packet_socket.SO_SNDBUFFORCE, _QUEUE_BYTES)
+            process.send(("attach",), fds)
+
+        self._adopt(Running(process, ProcessHandle(self, streams, tap_ifindex, process.status, pack=packed)))
         return process
 
-    async def _start_new(self, resources: ExitStack) -> tuple[ProcessHandle, Path]:
-        tap = await self._launcher.prepare_tap(self._plane.settings.tap_name)
-        path = orphan_process_discovery.path(self._directory, self._supervisor, 0, tap.ifindex)
+    async def _start_new(self, resources: ExitStack) -> tuple[SupervisedProcess, int]:
+        if self._tap is None or not name_of(self._tap.ifindex):  # somebody may have deleted the device
+            self._close_unused_tap()
+            self._tap = await self._taps.open((), self._plane.settings.tap_name)
+        tap = self._tap
+        path = orphan_process_discovery.path(self._directory, self._container, 0, tap.ifindex)
+        resources.callback(lambda: path.unlink(missing_ok=True))
 
         def publish(pid: int) -> None:
             nonlocal path
             path = path.replace(
-                orphan_process_discovery.path(self._directory, self._supervisor, pid, tap.ifindex)
+                orphan_process_discovery.path(self._directory, self._container, pid, tap.ifindex)
             )
 
-        parent = pidfd_open(self._supervisor)
+        parent = pidfd_open(self._container)
         resources.callback(os.close, parent)
         with unix_sockets.listen(path) as listener:
             maps = tuple((each.spec, each.fd, each.max_entries) for each in self._maps)
-            config = self._config._replace(built_in=BuiltInConfig(listener.fileno(), parent, maps))
-            return await self._launcher.spawn(config, tap, resources, on_started=publish), path
+            config = self._config._replace(
+                link=asdict(self._plane.link_of(tap)),
+                tap_fds=tuple(tap.fds),
+                built_in=BuiltInConfig(listener.fileno(), parent, maps),
+            )
+            process = await SupervisedProcess.launch(self, config, resources, self._kill_after_s, publish)
+        return process, tap.ifindex
 
     def _send_path(self, ifindex: int) -> None:
         """Send the process a packet socket for a Pod's interface. If the packet plane no longer has that
         interface, tell the process to drop its socket. Any thread may call this.
         """
         with self._sending:
-            process = self._processes.latest
-            if process is None:
+            running = self._running
+            if running is None:
                 return
             path = self._plane.path_of(ifindex)
             if path is None:
-                _send(process, ("no path", ifindex))
+                running.process.send(("no path", ifindex))
                 return
             try:
                 link = packet_socket.bound_to(self._plane.settings, ifindex)
@@ -250,28 +376,4 @@ class BuiltInWorker(Worker):
                 return
             with link:
                 packet_socket.forbid_receiving(link)
-                _send(process, ("path", path.nic._replace(probes=())), [link.fileno()])
-
-
-def _connect(process: ProcessHandle, path: Path) -> None:
-    process.resources.callback(path.unlink, missing_ok=True)
-    with suppress(OSError):  # it has exited already
-        channel = process.resources.enter_context(unix_sockets.connect(path))
-        process.fd_channel = channel
-        channel.setsockopt(socket.SOL_SOCKET, packet_socket.SO_SNDBUFFORCE, _QUEUE_BYTES)
-
-
-def _send(process: ProcessHandle, message: FdCommand, fds: Sequence[int] = ()) -> None:
-    """Send a message with file descriptors to the process.
-
-    If that fails, kill the process, because it must not go on after a lost message. Its replacement is sent
-    everything.
-    """
-    try:
-        if process.fd_channel is None:
-            raise BrokenPipeError
-        send_fds(process.fd_channel, message, fds)
-    except OSError as error:
-        if not isinstance(error, ConnectionError):
-            log.error("send to the built-in services: %s (their process is replaced)", error.strerror)
-        process.child.kill()
+                running.process.send(("path", path.nic._replace(probes=())), [link.fileno()])

@@ -10,26 +10,34 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
-from juneau.model.cluster import ClusterView
+from juneau.base.asyncio_helpers import first_of
+from juneau.model.cluster import ClusterView, Item
 from juneau.netstack.observer import Observer
 from juneau.netstack.types import Path
+from juneau.node.workers.throttle import Throttle
 from juneau.packetplane import ReturnPath
-from juneau.supervision import cpu_aware_timeouts
 from juneau.worker_protocol import messages
+from juneau.worker_protocol.attachment import ProcessStatus
 
 log = logging.getLogger(__name__)
 
-_SHARE: Final = 0.3
-"""The share of the daemon's time that handling one worker's messages may take. The daemon pauses reading from
-the worker to stay within it.
+ANSWER_S: Final = 1.0
+"""The shortest wait for a worker's response, in seconds. It ends then only if the worker is blocked."""
+LONGEST_S: Final = 5.0
+"""The longest wait for a worker's response. It is less than the 10 s for which CLI commands and Prometheus
+wait for the daemon.
 """
-_TURN_S: Final = 0.001
+_STEP_S: Final = 0.1
+_PING_S: Final = 1.0
+_MOST_UNANSWERED: Final = 10
+"""A process whose event loop runs counts as hung if it has not answered a ping after this many `_PING_S`."""
 _ITEMS: Final = 100
 """The most cluster objects in one message, when the whole cluster is sent to a worker."""
 _MOST_UNSENT: Final = 256 << 20
@@ -37,6 +45,7 @@ _MOST_UNSENT: Final = 256 << 20
 _QUESTION_S: Final = 30.0
 """The timeout of a diagnostic query, in seconds. The service may have to wait for an upstream server."""
 _MOST_ROWS: Final = 200_000
+_MOST_COUNTER_BYTES: Final = 32 << 20
 _MOST_MISSED: Final = 1 << 32
 
 
@@ -52,6 +61,21 @@ class CaptureSink(NamedTuple):
     """A callback that gets the handle (`Path`) of a Pod's interface, and how many of that interface's packets
     a worker has left out of the packet capture because the daemon read too slowly.
     """
+
+
+class Streams(NamedTuple):
+    """The daemon's end of a channel, and the descriptor of the process's end."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    other_end: int
+
+    @classmethod
+    async def open(cls, theirs: ExitStack) -> Self:
+        """`theirs` closes the process's end."""
+        ours, other = socket.socketpair()
+        theirs.enter_context(other)
+        return cls(*await asyncio.open_unix_connection(sock=ours), other.fileno())
 
 
 class _Response:
@@ -85,21 +109,32 @@ class ChannelToWorker:
     def __init__(
         self,
         name: str,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        handle: Callable[[object], None],
+        streams: Streams,
+        handle: Callable[[messages.Report], None],
         path_of: Callable[[int], ReturnPath | None],
-        pid: int = 0,
+        status: Callable[[], ProcessStatus],
+        throttle: Throttle,
+        pack: Callable[[messages.Command], bytes] = messages.packed,
     ) -> None:
         """`handle` is called with each decoded message from the worker that this class does not fully handle
         itself. If it raises, the message counts as invalid and `listen` returns.
 
-        `path_of` returns the return path for an ifindex, for captured packets.
+        `path_of` returns the return path for an ifindex, for captured packets. `status` returns what the
+        process's parent knows about it.
         """
+        self.fault = ""
+        """Why the daemon has hung up, or ""."""
+        self.last_counters: list[Any] | None = None
+        """The rows of counters that the process has sent before its exit, if it has."""
         self._watcher: CaptureSink | None = None
         self._name = name
-        self._reader = reader
-        self._writer = writer
+        self._reader, self._writer, _ = streams
+        self._status = status
+        self._throttle = throttle
+        self._pack = pack
+        self._is_hung_up = asyncio.Event()
+        self._written = 0
+        self._has_answered_ping = True
         self._handle = handle
         self._path_of = path_of
         self._waiting: list[bytes] | None = None
@@ -113,11 +148,9 @@ class ChannelToWorker:
         """The count of sent changes at which the initial view was complete, or 0 until it has been sent. The
         process is ready once it has applied that many.
         """
-        self._questions: dict[int, _Response] = {}
-        self._asked = 0
-        self._pid = pid
-        self._beats = 0
-        self._longest_s = cpu_aware_timeouts.LONGEST_S
+        self._questions = {messages.LAST_COUNTERS: _Response(_MOST_COUNTER_BYTES)}
+        self._asked = messages.LAST_COUNTERS
+        self._longest_s = LONGEST_S
         """The wall-clock timeout for the next `ask`, in seconds. It is 5, but 1 while the latest request has
         timed out, so that a CLI command with several requests does not wait long for each. The request
         "question", a diagnostic query to a service, always has 30 s.
@@ -141,22 +174,25 @@ class ChannelToWorker:
     def has_applied(self, changes: int) -> bool:
         return self.is_ready and self._followed >= changes
 
-    def write(self, message: messages.Command | messages.WorkerConfig) -> None:
-        self._write(messages.packed(message))
+    def write(self, message: messages.Command) -> None:
+        self._write(self._pack(message))
 
     def _write(self, packed: bytes) -> None:
         if self._writer.is_closing():  # the process has just exited
             return
-        if self._writer.transport.get_write_buffer_size() > _MOST_UNSENT:
-            log.error("worker %s does not read: it is disconnected", self._name)
-            self._writer.transport.abort()
+        if self._unsent() > _MOST_UNSENT:
+            self.hang_up("it does not read what the daemon sends")
         else:
             self._writer.write(packed)
+            self._written += len(packed)
 
-    def close(self) -> None:
-        self._writer.close()
-        for response in self._questions.values():
-            response.end("it has just exited")
+    def hang_up(self, fault: str = "") -> None:
+        """End the connection. `listen` then returns `fault`."""
+        if fault and not self.fault:
+            log.error("worker %s is disconnected: %s", self._name, fault)
+            self.fault = fault
+        self._is_hung_up.set()
+        self._writer.transport.abort()
 
     # The cluster
 
@@ -178,9 +214,9 @@ class ChannelToWorker:
         self._sent += 1
         self._write(packed)
 
-    async def send_view(self, current: Callable[[], ClusterView]) -> None:
-        """Send the process all objects of the cluster view that `current` returns, in batches. If `current`
-        returns another view afterwards, send that too.
+    async def send_view(self, current: Callable[[], ClusterView], is_wanted: Callable[[Item], bool]) -> None:
+        """Send the process the wanted objects of the cluster view that `current` returns, in batches. If
+        `current` returns another view afterwards, send that too.
 
         Do nothing if the process already has that view, the view is not synced yet, or another call is still
         sending.
@@ -189,14 +225,15 @@ class ChannelToWorker:
             view = current()
             self._view = view
             self._waiting = []
-            fields = ("namespaces", "node", "service_cidr", "only_used", "domain", "tenancy")
-            shown = {key: getattr(view, key) for key in fields}
-            items = view.items()
-            self._count_and_write(messages.packed(("view", shown)))
+            fields = messages.ViewFields(*(getattr(view, key) for key in messages.ViewFields._fields))
+            items = list(filter(is_wanted, view.items()))
+            self._count_and_write(self._pack(("change", ("view", fields))))
             for place in range(0, len(items), _ITEMS):
-                self._count_and_write(messages.packed(("items", items[place : place + _ITEMS])))
+                if self._writer.is_closing():
+                    return
+                self._count_and_write(self._pack(("change", ("items", items[place : place + _ITEMS]))))
                 await asyncio.sleep(0)
-            self._count_and_write(messages.packed(("synced", None)))
+            self._count_and_write(self._pack(("change", ("synced",))))
             if not self._complete_at:
                 self._complete_at = self._sent
             waiting = self._waiting
@@ -206,25 +243,24 @@ class ChannelToWorker:
 
     # Diagnostics
 
-    def on_beat(self) -> None:
-        """Count a heartbeat of the worker's event loop."""
-        self._beats += 1
-
     async def ask(self, what: str, *arguments: object) -> list[Any]:
         """Send the request `what`, such as "status", to the worker, and return the rows of its response.
         Raises NoAnswer if the worker exits or does not respond in time.
-
-        Heartbeats count as progress: the response may be waiting behind messages that `listen` throttles.
         """
+        loop = asyncio.get_running_loop()
+        longest_s = _QUESTION_S if what == "question" else self._longest_s
+        end = loop.time() + longest_s
+        problem = ""
         with self._request(what, arguments, inf) as response:
-            if what == "question":
-                await asyncio.wait([response.done], timeout=_QUESTION_S)
-                problem = "" if response.done.done() else f"it has not responded in {_QUESTION_S:g} s"
-            else:
-                problem = await cpu_aware_timeouts.why_late(
-                    response.done, self._pid, self._longest_s, lambda: len(response.rows) + self._beats
-                )
-        self._longest_s = cpu_aware_timeouts.ANSWER_S if problem else cpu_aware_timeouts.LONGEST_S
+            await asyncio.wait([response.done], timeout=ANSWER_S)
+            while not response.done.done() and not problem:
+                if self._status().is_blocked and what != "question":
+                    problem = "its event loop is blocked"
+                elif loop.time() >= end:
+                    problem = f"it has not responded in {longest_s:g} s"
+                else:
+                    await asyncio.wait([response.done], timeout=_STEP_S)
+        self._longest_s = ANSWER_S if problem else LONGEST_S
         response.end(problem)
         return response.result()
 
@@ -256,47 +292,84 @@ class ChannelToWorker:
 
     # What the process sends
 
-    async def listen(self) -> None:
-        """Handle messages until the process exits, or sends an invalid one."""
-        spent = 0.0
-        while True:
+    async def listen(self) -> str:
+        """Handle messages until either side hangs up. Return `fault`."""
+        try:
+            await first_of(self._read(), self._notice_if_unread(), self._is_hung_up.wait())
+        finally:
+            self._writer.transport.abort()
+            for response in self._questions.values():
+                response.end("it has just exited")
+        last = self._questions[messages.LAST_COUNTERS]
+        self.last_counters = None if last.done.result() else last.rows
+        return self.fault
+
+    async def _read(self) -> None:
+        while not self._is_hung_up.is_set():
             try:
                 packed = await messages.read(self._reader)
                 began = time.perf_counter()
-                self._receive(packed)
+                has_replied = self._receive(packed)
+                await self._throttle.charge(began)
+                if has_replied:  # a process that only asks must not fill the daemon's memory
+                    await self._writer.drain()
             except (EOFError, ConnectionError):
                 return
             except Exception as error:  # noqa: BLE001 - third-party code can send anything
-                log.error("worker %s sent an invalid message: %.200r", self._name, error)
-                return
-            spent += time.perf_counter() - began
-            if spent > _TURN_S:
-                await asyncio.sleep(spent * (1 - _SHARE) / _SHARE)
-                spent = 0.0
+                self.hang_up(f"it has sent an invalid message: {error!r:.200}")
 
-    def _receive(self, packed: bytes) -> None:
+    async def _notice_if_unread(self) -> None:
+        """Hang up if the process's event loop runs, but the process does not read its channel.
+
+        Time does not count while the process is silent, which is its parent's concern, while it works through
+        a backlog, or while its answer may wait behind messages that we throttle.
+        """
+        unanswered = 0
+        while unanswered < _MOST_UNANSWERED:
+            if self._has_answered_ping:
+                self._has_answered_ping = False
+                unanswered = 0
+                self.write(("ping",))
+            unsent, written, pauses = self._unsent(), self._written, self._throttle.pauses
+            await asyncio.sleep(_PING_S)
+            reads_backlog = unsent and self._unsent() < unsent + self._written - written
+            is_excused = self._status().is_silent or reads_backlog or self._throttle.pauses > pauses
+            unanswered += not (is_excused or self._has_answered_ping)
+        self.hang_up("it sends heartbeats, but does not read what the daemon sends")
+
+    def _unsent(self) -> int:
+        return self._writer.transport.get_write_buffer_size()
+
+    def _receive(self, packed: bytes) -> bool:
+        """Handle a message, and return whether the daemon has replied to it."""
         if messages.is_packet(packed):
             self._show(packed)
-            return
-        message = json.loads(packed)
+            return False
+        message: messages.Report | None = messages.REPORTS.from_json(json.loads(packed))
         match message:
-            case "followed", int(count):
+            case None:
+                pass  # only a later release knows it
+            case "followed", count:
                 self._followed = count
                 self._handle(message)
-            case "answer", int(number), list() | None as more:
+            case "answer", number, more:
                 response = self._questions.get(number)
                 if response:
                     if more is None:
                         response.end()
                     else:
                         response.add(more, len(packed))
-            case "barrier", int(ifindex):  # see `PodPaths`
+            case "barrier", ifindex:  # see `PodPaths`
                 self.write(("barrier", ifindex))
-            case "missed", int(ifindex), int(count):
+                return True
+            case "missed", ifindex, count:
                 if self._watcher is not None:
                     self._watcher.miss(self._path_of(ifindex), min(max(count, 0), _MOST_MISSED))
+            case ("pong",):
+                self._has_answered_ping = True
             case _:
                 self._handle(message)
+        return False
 
     def _show(self, packed: bytes) -> None:
         """Decode a captured packet's message, and pass the packet to the `CaptureSink`, if one is set."""

@@ -20,7 +20,7 @@ from juneau.packetplane.bpf import abi
 from juneau.packetplane.io import packet_socket
 from juneau.services.built_in.dns import names
 from juneau.services.built_in.dns.message import Rcode, Type, build_query
-from juneau.worker_protocol.messages import send_fds
+from juneau.supervision.control import send_order
 
 TIMEOUT_S: Final = 15.0
 _IFINDEX: Final = 0xFFFF_FFFF
@@ -32,15 +32,15 @@ _ANSWER: Final = Struct("!42xHxB2xH")
 """Unpacks the id, the byte with the response code, and the number of answers from a DNS reply's frame."""
 
 
-async def run(process: ProcessHandle, settings: PlaneSettings, domain: str) -> str:
+async def run(process: ProcessHandle, control: socket.socket, settings: PlaneSettings, domain: str) -> str:
     """Ask the process's DNS service for the TXT record `dns-version.DOMAIN`, and return what is wrong.
 
-    Return "" if the record resolves. Also return "", without a query, if the process serves DNS in no Subnet
-    or the daemon could not connect to its socket for descriptors.
+    Return "" if the record resolves. Also return "", without a query, if the process serves DNS in no Subnet.
+    `control` is the socket for the process's orders.
     """
     ports = (each for each in process.requests if isinstance(each, ServiceSpec))
     dns = next((s for s in ports if (s.service_id, s.addr.proto) == (ServiceId.DNS, Protocol.UDP)), None)
-    if dns is None or process.fd_channel is None:
+    if dns is None:
         return ""
 
     # The query enters through the process's TAP, like a Pod's. The client has no interface, so a socket pair
@@ -53,10 +53,10 @@ async def run(process: ProcessHandle, settings: PlaneSettings, domain: str) -> s
             theirs,
             packet_socket.bound_to(replace(settings, offload=False), process.tap_ifindex) as tap,
         ):
-            send_fds(process.fd_channel, ("path", client), [theirs.fileno()])
+            send_order(control, ("path", client), [theirs.fileno()])
             tap.send(_query(dns, domain))
             frame = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 1 << 16), TIMEOUT_S)
-            send_fds(process.fd_channel, ("no path", _IFINDEX))
+            send_order(control, ("no path", _IFINDEX))
     except OSError as error:
         return f"DNS does not answer: {str(error) or f'no reply within {TIMEOUT_S:g} s'}"
 

@@ -14,13 +14,8 @@ from typing import Final
 from juneau.model import addressing
 from juneau.node.networking import host_link, nftables
 from juneau.node.workers import kernel_object_names
+from juneau.supervision.config import FIRST_UID, UIDS
 
-FIRST_UID: Final = 2_000_000_000
-BUILT_IN_UID: Final = FIRST_UID - 1
-"""The user id of the process of the built-in services. These egress rules do not apply to it, because
-upstream servers may run on the node, and the built-in proxy checks its destinations itself.
-"""
-_UIDS: Final = 1 << 20
 _DNS_SET: Final = "cluster_dns"
 _INTERFACES: Final = ("lo", host_link.IFNAME, '"jv*"', '"jc*"')
 """The interfaces that lead to the node itself and to the Pods of VPCs."""
@@ -31,11 +26,6 @@ _METADATA: Final = (
 """The nftables matches for the clouds' metadata services, which serve the node's credentials. Workers may
 reach only port 53 there, because some are DNS servers too.
 """
-
-
-def uid_of(tap_ifindex: int) -> int:
-    """Return the user and group id for the worker that reads a TAP. No other worker of the machine has it."""
-    return FIRST_UID + tap_ifindex % _UIDS
 
 
 def rules(
@@ -56,7 +46,7 @@ def rules(
 
     Each rule names the workers' groups, so that packets without a socket, such as a kernel's RST, pass.
     """
-    worker = f"meta skgid {FIRST_UID}-{FIRST_UID + _UIDS - 1}"
+    worker = f"meta skgid {FIRST_UID}-{FIRST_UID + UIDS - 1}"
     dns = "meta l4proto { tcp, udp } th dport 53 accept"
     allowed = [
         # NodeLocal DNSCache puts the address on the node, and turns conntrack off for it.

@@ -7,8 +7,8 @@ import logging
 from typing import Final
 
 from juneau.node.workers.channel_to_worker import ChannelToWorker, NoAnswer
-from juneau.supervision.settings import Shard
 from juneau.worker_protocol.package_metrics import PackageMetrics, Quota, checked
+from juneau.worker_protocol.shard import Shard
 
 log = logging.getLogger(__name__)
 

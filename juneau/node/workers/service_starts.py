@@ -5,9 +5,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from juneau.packetplane.bpf import abi
 
@@ -44,7 +44,9 @@ class ServiceStarts:
         succeeded.
         """
 
-    def update(self, service_id: int, vpc_id: int, error: str | None, other_ports: list[Any]) -> None:
+    def update(
+        self, service_id: int, vpc_id: int, error: str | None, other_ports: Sequence[tuple[int, int]]
+    ) -> None:
         """Record a report of the process. It sends "" as the error during a first attempt, and None once the
         service runs in that VPC or has left it.
         """
@@ -60,9 +62,7 @@ class ServiceStarts:
             raise ValueError("too many starting services")
         self._incomplete[service_id, vpc_id] = error[:_MAX_ERROR_CHARS] or IN_PROGRESS
         if vpc_id != _ALL_VPCS:
-            self._other_ports[service_id] = {
-                (int(proto), int(port)) for proto, port in other_ports[:_MAX_OTHER_PORTS]
-            }
+            self._other_ports[service_id] = set(other_ports[:_MAX_OTHER_PORTS])
 
     def is_starting(self, vpc_id: int | None = None) -> bool:
         """Return whether a first attempt is in progress for this VPC, or with None for any."""

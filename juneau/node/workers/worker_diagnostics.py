@@ -18,9 +18,9 @@ from juneau.node.workers.worker_processes import WorkerProcesses
 from juneau.node.workers.worker_state import WorkerState, version_of
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import kernel_drops
+from juneau.services.packages import BUILT_IN, ServicePackage
 from juneau.supervision.settings import normalized
-from juneau.worker.launcher.secret_reload import SecretReload
-from juneau.worker_protocol.messages import WorkerConfig
+from juneau.worker_protocol.shard import Shard
 from juneau.worker_protocol.status import NOT_READY
 from juneau.worker_protocol.worker_metrics import MALFORMED, Counters, counters_of, sum_of
 
@@ -28,11 +28,11 @@ from juneau.worker_protocol.worker_metrics import MALFORMED, Counters, counters_
 class WorkerDiagnostics:
     def __init__(
         self,
-        config: WorkerConfig,
+        package: ServicePackage,
+        shard: Shard,
         processes: WorkerProcesses,
         *,
         replacement: Replacement,
-        secret: SecretReload,
         assignments: AddressAssignments,
         refusals: Callable[[], dict[tuple[str, str], str]],
         events: Counter[str],
@@ -40,26 +40,30 @@ class WorkerDiagnostics:
         """`refusals` returns why the daemon has refused addresses, by Subnet name and address. `events` has
         the worker's own counters, such as `worker.restarts`.
         """
-        self._config = config
+        self.is_attached = package.name == BUILT_IN
+        """Whether anybody is there to start a process."""
+        self._name = shard.worker_name(package.name)
+        self.not_attached = f"worker {self._name} is not attached to this node"
+        self._package = package
+        self._shard = shard
         self._processes = processes
         self._replacement = replacement
-        self._secret = secret
         self._assignments = assignments
         self._refusals = refusals
         self._events = events
-        self._version = version_of(config.package)
+        self._version = version_of(package)
         self._exited_counters: Counters = {}
         """The counters of processes that have exited."""
 
     @property
     def _shown(self) -> ProcessHandle | None:
         """The process that stands for the worker: the serving one, or else the one that will serve next."""
-        return self._processes.serving or self._processes.successor
+        return self._processes.serving or self._processes.latest
 
     @property
     def pid(self) -> int:
         """The pid of the serving process, or else of the latest one, or 0 if there is none."""
-        return self._shown.child.pid if self._shown else 0
+        return self._shown.status.pid if self._shown else 0
 
     @property
     def tap_name(self) -> str:
@@ -70,15 +74,18 @@ class WorkerDiagnostics:
     def why_not_serving(self) -> str:
         latest = self._processes.latest
         names = ", ".join(latest.services) if latest and latest.services else "its services"
-        return self._replacement.regression() or f"worker {self._config.name} is still starting {names:.200}"
+        starting = (
+            f"worker {self._name} is still starting {names:.200}" if self.is_attached else self.not_attached
+        )
+        return self._processes.parent.problem or self._replacement.regression(latest) or starting
 
     @property
     def unfinished_start(self) -> str:
         """Which services are loaded, but have neither started nor failed, or "" if there are none."""
         process = self._shown
-        if process is None or not (process.may_block_to_start or process.starts.is_starting()):
+        if process is None or not (process.status.may_block_to_start or process.starts.is_starting()):
             return ""
-        return self._processes.failed_start or self.why_not_serving
+        return self._processes.parent.failed_start or self.why_not_serving
 
     async def ask(self, what: str, *arguments: object) -> list[Any]:
         """Send the request `what`, such as "status", to the serving process, and return the rows of its
@@ -88,13 +95,17 @@ class WorkerDiagnostics:
         """
         process = self._processes.serving
         if process is None:
-            still_loading = f"worker {self._config.name}: its services are being loaded"
-            raise NoAnswer(self._processes.problem or still_loading)
+            loading = (
+                f"worker {self._name}: its services are being loaded"
+                if self.is_attached
+                else self.not_attached
+            )
+            raise NoAnswer(self._processes.parent.problem or loading)
         try:
             rows = await process.channel.ask(what, *arguments)
         except NoAnswer:
-            if process.may_block_to_start:  # that says more than a blocked event loop
-                raise NoAnswer(self._processes.failed_start or self.why_not_serving) from None
+            if process.status.may_block_to_start:  # that says more than a blocked event loop
+                raise NoAnswer(self._processes.parent.failed_start or self.why_not_serving) from None
             raise
 
         # The worker assumes that all its addresses are bound. Only the daemon knows which it has refused.
@@ -109,9 +120,9 @@ class WorkerDiagnostics:
 
     async def state(self) -> WorkerState:
         """Return a snapshot of the worker's health, with the errors that its serving process reports now."""
-        package = self._config.package
+        package = self._package
         process = self._shown
-        problem = self._processes.problem
+        problem = self._processes.parent.problem
         rows = []
         is_serving = self._processes.serving is not None
         if is_serving:
@@ -119,9 +130,9 @@ class WorkerDiagnostics:
                 rows = await self.ask("status")
                 problem = ""  # a process answers, even if its successor has failed
             except NoAnswer as error:
-                if process is not None and process.may_block_to_start:
+                if process is not None and process.status.may_block_to_start:
                     is_serving = False
-                    problem = self._processes.failed_start
+                    problem = self._processes.parent.failed_start
                 else:
                     problem = str(error)
 
@@ -130,14 +141,15 @@ class WorkerDiagnostics:
             self._version,
             frozenset(package.names) | self._assignments.services,
             self._assignments.link_local,
-            self._config.shard,
+            self._shard,
             self._events["worker.restarts"],
             is_serving,
             problem,
             process.starts.errors_for_all_vpcs() if process else (),
             _column(rows, "error"),
             _column(rows, NOT_READY),
-            self._secret.problem,
+            self._processes.parent.reload_problem,
+            self.is_attached,
         )
 
     async def read_counters(self) -> Counters:

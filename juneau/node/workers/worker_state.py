@@ -10,7 +10,7 @@ from typing import NamedTuple
 from juneau.base.package_env import normalized
 from juneau.services import isolation
 from juneau.services.packages import ServicePackage
-from juneau.supervision.settings import Shard
+from juneau.worker_protocol.shard import Shard
 
 
 def version_of(package: ServicePackage) -> str:
@@ -48,6 +48,7 @@ class WorkerState(NamedTuple):
     """Why a service reports that it is not ready, by service and Subnet ("" if it runs in none yet)."""
     reload_problem: str = ""
     """Why the process with the changed Secret cannot replace the serving one, or ""."""
+    is_attached: bool = True
 
     def why_not(self, service: str, vpc_id: int, subnet: str) -> str:
         """Return why a service does not answer in a Subnet. Return "" if no problem is known, or this worker
@@ -55,7 +56,8 @@ class WorkerState(NamedTuple):
         """
         if service not in self.services or not self.shard.has(vpc_id):
             return ""
-        starting = "" if self.is_serving else "its worker is starting"
+        starting = "its worker is starting" if self.is_attached else "no worker is attached to this node"
+        starting = "" if self.is_serving else starting
         return self.problem or self.errors.get((service, subnet), starting)
 
     def problems(self) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """All processes of a node that run services: the workers, and that of the built-in services.
 
-A worker runs the services of one third-party package. In a takeover, as during an upgrade, this daemon starts
-beside the running daemon, and replaces it only if its own services start.
+A worker runs the services of one third-party package, and attaches to the daemon. In a takeover, as during an
+upgrade, this daemon starts beside the running daemon, and replaces it only if its own services start.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from juneau.base.asyncio_helpers import attempt, first_of, in_thread
+from juneau.base.asyncio_helpers import BackgroundTasks, attempt, first_of, in_thread
 from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.flow_reports import FlowReports
@@ -26,7 +26,8 @@ from juneau.node.address_table import AddressTable
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.nftables import Rules
 from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
-from juneau.node.workers import egress_rules
+from juneau.node.workers import built_in_lifecycle, egress_rules, package_socket
+from juneau.node.workers.attached_worker import RECONNECT_S, AttachedWorker
 from juneau.node.workers.built_in_lifecycle import BuiltInWorker
 from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
 from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
@@ -34,11 +35,11 @@ from juneau.node.workers.worker_state import WorkerState
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.packages import BUILT_IN, ServicePackage
-from juneau.supervision import nameservers, state_directories
+from juneau.supervision import nameservers
 from juneau.supervision.cpu_aware_timeouts import sleep_for
-from juneau.supervision.settings import TMP_MIB, Shard, WorkerSettings, normalized
+from juneau.supervision.settings import WorkerSettings
 from juneau.worker_protocol import messages
-from juneau.worker_protocol.messages import Sandbox, WorkerConfig
+from juneau.worker_protocol.attachment import NodeSettings, socket_paths
 from juneau.worker_protocol.pod_identities import PodIdentities
 from juneau.worker_protocol.worker_metrics import Counters, sum_of, with_worker_name
 
@@ -53,10 +54,11 @@ services take over without them. Until then, new DNS names do not resolve.
 
 A worker's time on the run queue does not count, so on a busy node the wait may last up to 30 s.
 """
+_LAUNCH_S: Final = 10.0
 _FIRST_START_S: Final = 30.0
 """The most seconds that a new Pod waits for the built-in services of a daemon that has just started."""
 _NEEDED_FOR_TAKEOVER: Final = (Check.FIREWALL, Check.WORKERS)
-"""Without these rules a daemon connects no new Pod, or its workers have no egress."""
+"""Without these rules a daemon connects no new Pod, or attaches no new worker."""
 
 
 class TakeoverError(PlaneError):
@@ -74,7 +76,7 @@ class Workers:
         identities: PodIdentities,
         keeper: RuleKeeper,
     ) -> None:
-        """Prepare to supervise the processes that run services. None runs before `start`."""
+        """Prepare for the processes that run services. None is started or attached before `start`."""
         self._plane = plane
         self.flow_reports = FlowReports()
         """The flow log records that were fetched from the built-in services, and are not written yet."""
@@ -86,6 +88,10 @@ class Workers:
         self._workers: list[Worker] = []
         self.built_in: BuiltInWorker | None = None
         """The worker of the built-in services, or None before `start`."""
+        self.third_party: list[AttachedWorker] = []
+        self._own_launcher = ""
+        self._listeners = ExitStack()
+        self._tasks = BackgroundTasks("attach workers")
         self._synced = asyncio.Event()
         self._activation: asyncio.Task[None] | None = None
         self._owners: dict[str, str] = {}
@@ -113,14 +119,14 @@ class Workers:
         earlier: Workers | None = None,
         is_takeover: bool = False,
         cluster_ips: IPv4Network | None = None,
-        drain_s: float = 0,
+        own_launcher: str = "",
     ) -> None:
-        """Start the worker processes: one for the built-in services, and one or more for each package.
+        """Start the process of the built-in services, and listen for the workers of each package. Raises
+        PlaneError if a socket cannot be made.
 
-        They get traffic only after `sync` has sent them the cluster's objects. A process that fails is logged
-        and restarted.
+        The processes get traffic only after `sync` has sent them the cluster's objects.
 
-        `earlier` is the previous `Workers`, whose running processes are adopted instead of starting new ones.
+        `earlier` is the previous `Workers`, whose built-in services are adopted instead of starting new ones.
 
         `is_takeover` says that another daemon still serves this node, as in an upgrade. Traffic then moves to
         each of our workers once it is ready, and stays with that daemon if one of our services fails at its
@@ -129,8 +135,10 @@ class Workers:
         `cluster_ips` is a Service CIDR that workers may reach. It applies only if they run in the network
         namespace `settings.netns`, as in a local lab.
 
-        `drain_s` is the daemon's drain time, which a worker also gets after a reload or a new Secret.
+        `own_launcher` is the name of the `juneau worker` that is a part of this daemon's release, if there is
+        one. The daemon's start includes that of its workers. No other worker delays it.
         """
+        self._own_launcher = own_launcher
         self.netns = settings.netns
         self._cluster_ips = cluster_ips if settings.netns else None
         self._named_dns = settings.cluster_dns
@@ -140,36 +148,40 @@ class Workers:
         built_in_package = settings.built_in
         if built_in_package is not None:
             self._owners |= dict.fromkeys(built_in_package.names, built_in_package.name)
-            config = self._config(built_in_package, Shard(), (), settings)
-            self.built_in = BuiltInWorker(config, self._context, settings)
-            self._add(self.built_in, earlier)
+            self.built_in = BuiltInWorker(built_in_package, self._context, settings)
+            self.built_in.start(earlier.built_in if earlier else None)
+            self._workers.append(self.built_in)
 
-        # The egress firewall rules come first, because a worker gets a network only if they exist.
+        # The egress rules come first, because a new process is attached only if they exist.
         if packages:
             await self._keep_rules()
-        for package in packages:
-            for shard in settings.options.shards_of(package):
-                config = self._config(package, shard, packages, settings)
-                self._add(Worker(config, self._context, settings.kill_after_s, drain_s), earlier)
+        paths = socket_paths(settings.sockets, [package.name for package in packages])
+        for package, path in zip(packages, paths, strict=True):
+            self._listen(package, path, settings, settings.options.exports_metrics(package, packages))
 
         if self._workers:
             # Once a replaced process is gone, reset the connections that clients still have with it.
             self._plane.handover.on_drained = self._wake_clients
             self._activation = asyncio.create_task(self._activate(is_takeover), name="activate the services")
 
-    def _add(self, worker: Worker, earlier: Workers | None) -> None:
-        """Start and register a worker. If `earlier`, the previous `Workers`, has a worker of the same name,
-        adopt that worker's running process.
-        """
-        running = None
-        if earlier is not None:
-            for predecessor in earlier._workers:
-                if predecessor.name == worker.name:
-                    running = predecessor.pass_on()
-                    break
-
-        worker.start(running)
-        self._workers.append(worker)
+    def _listen(
+        self, package: ServicePackage, path: Path, settings: WorkerSettings, exports_metrics: bool
+    ) -> None:
+        plane = self._plane.settings
+        of_node = NodeSettings(plane.mtu, plane.offload, plane.busy_poll_us, dict(settings.options.addresses))
+        workers = [
+            AttachedWorker(package, shard, self._context, of_node, exports_metrics=exports_metrics)
+            for shard in settings.options.shards_of(package)
+        ]
+        for worker in workers:
+            worker.has_egress_rules = self.rules is not None
+        self.third_party += workers
+        self._workers += workers
+        try:
+            listener = self._listeners.enter_context(package_socket.listen(path))
+        except OSError as error:
+            raise PlaneError(f"listen for workers at {path}: {error.strerror}") from error
+        self._tasks.start(package_socket.accept_launchers(listener, workers))
 
     async def _keep_rules(self) -> None:
         plane = self._plane.settings
@@ -180,7 +192,7 @@ class Workers:
         try:
             await self._keeper.write(self._kept_rules)
         except PlaneError as error:
-            log.error("%s: third-party services have no egress until a retry succeeds", error)
+            log.error("%s: no third-party service starts until a retry succeeds", error)
 
     async def _has_rules(self) -> bool:
         async with self._writing_rules:
@@ -197,7 +209,7 @@ class Workers:
             self.rules = rules
 
         for worker in self.third_party:
-            worker.enable_network()
+            worker.has_egress_rules = True
 
     async def _allow_cluster_dns(self) -> None:
         """Rewrite the workers' egress firewall rules if the addresses of the cluster DNS have changed."""
@@ -216,50 +228,6 @@ class Workers:
             self._dns_updates.add(update)
             update.add_done_callback(self._dns_updates.discard)
 
-    def _config(
-        self,
-        package: ServicePackage,
-        shard: Shard,
-        packages: Sequence[ServicePackage],
-        settings: WorkerSettings,
-    ) -> WorkerConfig:
-        """Return the configuration, including the sandbox, of the worker that runs `package` for the VPCs in
-        `shard`.
-
-        `packages` has all third-party packages, or is empty for the worker of the built-in services.
-        """
-        directories = {reference.directory for reference in package.references if reference.directory}
-        options = settings.options
-        name = normalized(package.name)
-        state = options.state_of(package, packages)
-        memory_bytes = options.memory[name] << 20 if name in options.memory else settings.memory_bytes
-
-        sandbox = Sandbox(
-            egress_rules.FIRST_UID,  # a third-party process gets its own uid when it starts
-            settings.place,
-            tuple(directories),
-            settings.readable,
-            memory_bytes,
-            has_network=self.rules is not None,
-            secret=options.secret_of(package, packages),
-            hidden=(*options.secrets.values(), *state_directories.existing(options.state.values())),
-            state=state,
-            state_user=state_directories.user_of(name) if state else 0,
-            tmp_bytes=options.tmp.get(name, TMP_MIB) << 20,
-            netns=settings.netns if packages else None,  # built-in services use the machine's servers
-            cluster_dns=settings.cluster_dns,
-        )
-
-        link_local = tuple(settings.options.addresses.items())
-        # The link parameters and the TAP's descriptors stay empty until a process is started.
-        config = WorkerConfig(
-            package, sandbox, self._plane.settings, {}, (), settings.reload, shard, link_local
-        )
-        return config._replace(
-            exports_metrics=options.exports_metrics(package, packages),
-            reloads_on_secret=sandbox.secret is not None and name in options.reload_on_secret,
-        )
-
     async def _activate(self, is_takeover: bool) -> None:
         """Direct the services' traffic to the workers, once they have the cluster's objects.
 
@@ -272,12 +240,29 @@ class Workers:
                 raise TakeoverError(f"take over the node: {problem} (the running daemon goes on)")
 
         await self._synced.wait()
-        serving = (worker.take_over() if is_takeover else worker.serve() for worker in self._workers)
-        # The logging never ends by itself: `first_of` cancels it when the wait for all workers is over.
-        await first_of(asyncio.gather(*serving), self._log_not_serving_forever())
+        for worker in self._workers:
+            worker.begin_serving()
 
-        # Remove the previous daemon's BPF map entries for addresses and ports that no worker has taken over.
+        # In a takeover, the running daemon's workers serve for as long as our own cannot replace them.
+        timeout_s = None if is_takeover and self._own_launcher else RECONNECT_S
+        earlier = asyncio.gather(*(worker.wait_for_earlier(timeout_s) for worker in self.third_party))
+        starts = [self.built_in.wait_started()] if self.built_in else []
+        for worker in self._own_workers:
+            starts.append(worker.wait_served_by(self._own_launcher) if is_takeover else worker.wait_started())
+        started = asyncio.gather(*starts)
+        self._tasks.start(self._drop_inherited_after(earlier, started))
+
+        # The logging never ends by itself: `first_of` cancels it when the wait for all workers is over.
+        await first_of(asyncio.shield(started), self._log_not_serving_forever())
+
+    async def _drop_inherited_after(self, *waits: Awaitable[object]) -> None:
+        """Remove the previous daemon's map entries for addresses and ports that no worker has taken over."""
+        await asyncio.gather(*waits)
         self._plane.handover.drop_inherited()
+
+    @property
+    def _own_workers(self) -> list[AttachedWorker]:
+        return self.third_party if self._own_launcher else []
 
     async def _takeover_problem(self) -> str:
         """Wait for this daemon's services to start during a takeover. Return why they must not replace those
@@ -296,13 +281,15 @@ class Workers:
             return f"the built-in services have not started within {_VERIFY_S:g} s"
 
         # A third-party worker gets a short time to fail. One that is merely slow does not stop the takeover.
-        third_party = self.third_party
-        # `sleep_for` is the timeout. It does not count the time in which the process waits for a CPU.
-        checks = [first_of(worker.verify(), sleep_for(worker.pid, _WORKERS_S)) for worker in third_party]
-        await asyncio.gather(*checks)
-
-        regressions = [worker.regression for worker in third_party]
+        await asyncio.gather(*map(self._wait_for_failure, self._own_workers))
+        regressions = [worker.regression_of(self._own_launcher) for worker in self._own_workers]
         return "; ".join(filter(None, regressions))
+
+    async def _wait_for_failure(self, worker: AttachedWorker) -> None:
+        with suppress(TimeoutError):
+            pid = await asyncio.wait_for(worker.wait_launched(self._own_launcher), _LAUNCH_S)
+            # `sleep_for` is the timeout. It does not count the time in which the process waits for a CPU.
+            await first_of(worker.wait_decided(self._own_launcher), sleep_for(pid, _WORKERS_S))
 
     async def _log_not_serving_forever(self) -> None:
         """Log why each worker does not serve yet, at growing intervals, until cancelled."""
@@ -310,13 +297,17 @@ class Workers:
         while True:
             await asyncio.sleep(delay)
             delay = RESTARTS.after(delay)
-            for worker in self._workers:
-                if not worker.serving:
-                    log.info("the node is not ready: %s", worker.diagnostics.why_not_serving)
+            waiting: list[Worker] = [
+                each for each in self._own_workers if not each.is_served_by(self._own_launcher)
+            ]
+            if self.built_in and not self.built_in.serving:
+                waiting.append(self.built_in)
+            for worker in waiting:
+                log.info("the node is not ready: %s", worker.diagnostics.why_not_serving)
 
     async def wait_serving(self) -> None:
-        """Wait until each process has its addresses, or has failed once. Raises TakeoverError if a check
-        during a takeover shows that the running daemon should keep the node.
+        """Wait until each of our own processes has its addresses, or has failed once. Raises TakeoverError if
+        a check during a takeover shows that the running daemon should keep the node.
         """
         if self._activation is not None:
             await asyncio.shield(self._activation)
@@ -352,21 +343,14 @@ class Workers:
         """Stop writing the BPF maps, because another daemon takes over. The processes keep serving until that
         daemon moves their addresses to its own processes.
         """
-        if self._activation is not None:
-            self._activation.cancel()
+        await self._stop_listening()
         await asyncio.gather(*(worker.release() for worker in self._workers))
 
-    def drain(self) -> None:
-        """Tell third-party services to end their channels, because this daemon will exit."""
-        for worker in self.third_party:
-            if worker.serving is not None:
-                worker.serving.channel.write(("drain",))
-
-    def on_replaced(self) -> None:
-        """Tell third-party services that the workers of another daemon get their new clients."""
-        for worker in self.third_party:
-            if worker.serving is not None:
-                worker.serving.channel.write(("replaced",))
+    async def _stop_listening(self) -> None:
+        if self._activation is not None:
+            self._activation.cancel()
+        await self._tasks.cancel()
+        self._listeners.close()
 
     async def accepted_work(self) -> set[tuple[str, str]]:
         """Return the handlers and requests that run in the workers. Raises NoAnswer."""
@@ -374,9 +358,10 @@ class Workers:
         return {work for of_worker in of_workers for work in of_worker}
 
     async def close(self, *, keep_rules: bool = False) -> None:
-        """Stop all workers. `keep_rules` leaves the egress rules, which another daemon's workers may need."""
-        if self._activation is not None:
-            self._activation.cancel()
+        """Stop the built-in services, and hang up on the workers. `keep_rules` leaves the egress rules, which
+        workers that go on running need.
+        """
+        await self._stop_listening()
         await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
         await asyncio.gather(*self._dns_updates)  # or they would write the rules after their removal
 
@@ -384,6 +369,7 @@ class Workers:
         self.rules = None
         self._kept_rules = None
         self._workers = []
+        self.third_party = []
         if rules is not None and not keep_rules:
             name = self._plane.settings.tap_name
             remove = partial(run_inside, self.netns, partial(egress_rules.unprotect, name))
@@ -423,11 +409,11 @@ class Workers:
                 worker.subnet_changed(before)
 
     def _prune_inherited(self) -> None:
-        """Remove the earlier daemon's map entries for deleted Subnets, during a takeover.
+        """Remove the earlier daemon's map entries for deleted Subnets.
 
         Another tenant may get the id of such a Subnet while the earlier daemon's workers still serve.
         """
-        if self._activation is not None and not self._activation.done():
+        if self._activation is not None:
             with suppress(PlaneError):  # the next resync tries again
                 self._plane.handover.drop_inherited(keep=self._context.view().subnet_by_vni)
 
@@ -460,9 +446,14 @@ class Workers:
             worker.path_removed(ifindex)
 
     def _send(self, change: messages.Change) -> None:
-        if self._workers:
-            packed = messages.packed(change)
-            for worker in self._workers:
+        if self.built_in is not None:
+            self.built_in.send_change(built_in_lifecycle.packed(("change", change)))
+        match change:
+            case "put" | "remove", item if not messages.is_for_workers(item):
+                return
+        if self.third_party:
+            packed = messages.packed(("change", change))
+            for worker in self.third_party:
                 worker.send_change(packed)
 
     # Diagnostics
@@ -493,10 +484,6 @@ class Workers:
             return [{"service": worker.name, "vpc": "", "subnet": "", "address": "", "error": str(error)}]
 
         return [row for rows in (await self._ask("status", problem)).values() for row in rows]
-
-    @property
-    def third_party(self) -> list[Worker]:
-        return [worker for worker in self._workers if worker is not self.built_in]
 
     async def states(self) -> list[WorkerState]:
         """Return the state of each worker of third-party services."""

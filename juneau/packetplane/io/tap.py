@@ -89,6 +89,9 @@ class Tap:
                     os.close(fd)
             raise PlaneError(f"open tap {name}: {err.strerror} ({remedy(err)})") from err
 
+    def set_owner(self, uid: int) -> None:
+        fcntl.ioctl(self.fds[0], _TUNSETOWNER, uid)
+
     def steer(self, program_fd: int) -> None:
         """Let a BPF program select each frame's queue, as long as the device exists. Raises PlaneError."""
         try:

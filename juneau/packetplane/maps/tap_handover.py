@@ -65,8 +65,8 @@ class TapHandover:
                 mac = abi.ArpValue(0, abi.VirtualServiceValue.unpack(raw).service_mac).pack()
                 self.inherited.append(MapEntry(abi.ARP_TABLE, arp, mac, _BELOW_ALL))
 
-    def inherited_ports(self) -> Iterator[tuple[int, abi.VirtualServiceKey]]:
-        """Yield the service id and the key of each port that an earlier daemon has left in the maps. A port
+    def inherited_ports(self) -> Iterator[tuple[abi.VirtualServiceKey, abi.VirtualServiceValue]]:
+        """Yield the map entry of each port that an earlier daemon has left in the maps. A port
         is left out if it leads to the TAP of a worker process that has exited.
         """
         tap_name = cache(name_of)
@@ -76,14 +76,27 @@ class TapHandover:
             key = abi.VirtualServiceKey.unpack(entry.key)
             value = abi.VirtualServiceValue.unpack(entry.value)
             if key.proto and (not value.tap_ifindex or tap_name(value.tap_ifindex)):
-                yield value.service_id, key
+                yield key, value
 
     def drop_inherited(self, keep: Container[int] = ()) -> None:
         """Remove the virtual addresses and service ports that were taken over from an earlier daemon's map
         entries, except those of the Subnets whose ids are in `keep`.
         """
         # The keys of both maps begin with the Subnet's id.
-        kept = [each for each in self.inherited if int.from_bytes(each.key[:4], sys.byteorder) in keep]
+        self._keep([each for each in self.inherited if int.from_bytes(each.key[:4], sys.byteorder) in keep])
+
+    def drop_dead_ports(self) -> None:
+        """Remove the inherited ports that lead to the TAP of a worker process that has exited."""
+        alive = {key.pack() for key, _ in self.inherited_ports()}
+
+        def is_port(entry: MapEntry) -> bool:
+            return entry.spec == abi.VIRTUAL_SERVICE_MAP and bool(
+                abi.VirtualServiceKey.unpack(entry.key).proto
+            )
+
+        self._keep([entry for entry in self.inherited if entry.key in alive or not is_port(entry)])
+
+    def _keep(self, kept: list[MapEntry]) -> None:
         if len(kept) < len(self.inherited):
             self.inherited = kept
             self._maps.replace(INHERITED, kept, ends_flows=False)

@@ -115,6 +115,19 @@ class StatusReport:
                 reason_by_service[name] = "; ".join(distinct_reasons)
         return reason_by_service
 
+    def unready(self) -> Iterator[dict[str, str]]:
+        """Yield the `service` and the `reason` of each service that says that it is not ready: for all VPCs,
+        or in each VPC in which it runs. So one tenant's problem does not count while another tenant is
+        served.
+        """
+        for_all_vpcs = self.not_ready()
+        for name, hosted in self._services.items():
+            running = (vpc for vpc in dict.fromkeys(hosted.vpcs.values()) if not hosted.error(vpc))
+            reasons = [readiness.reason_of(hosted.servers.get(vpc)) for vpc in running]
+            reason = for_all_vpcs.get(name) or (reasons[0] if reasons and all(reasons) else "")
+            if reason:
+                yield {"service": name, "reason": reason}
+
     def rows(self) -> Iterator[dict[str, str]]:
         """Yield the rows of `status` as dictionaries for JSON. If a service says that it is not ready, its
         rows also have the reason under `notReady`. Such a service gets a row even where it has no listener,

@@ -3,25 +3,28 @@
 A deleted Secret starts no process, because an application might then fall back to a default key. Without that
 chart value, no directory is watched, and so the Secret never counts as changed or deleted.
 
-The daemon watches the Secret's files, because a blocked or failed worker could not.
+The launcher watches the Secret's files, because a blocked or failed process could not.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
+from weakref import WeakKeyDictionary
 
-from juneau.node.workers.service_process_handle import ProcessHandle
-from juneau.node.workers.worker_processes import WorkerProcesses
 from juneau.services.secret_files import SecretWatch
+from juneau.supervision.restart_policy import Cause
+from juneau.supervision.supervised_process import SupervisedProcess
+from juneau.supervision.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
 
 _POLL_S: Final = 2.0
+_SUCCESSOR_POLL_S: Final = 0.25
+"""It is shorter than a successor's trial."""
 _DELETED: Final = "the Secret is deleted or empty (create it again)"
 
 
@@ -30,25 +33,30 @@ class SecretReload:
         self,
         worker: str,
         directory: Path | None,
-        processes: WorkerProcesses,
-        counters: Counter[str],
-        regression: Callable[[], str],
+        supervisor: Supervisor,
+        processes: Collection[SupervisedProcess],
+        count: Callable[[str], None],
     ) -> None:
-        """`regression` returns why the newest process must not serve, or "" if nothing has failed."""
+        """`processes` always has the running processes."""
+        self.digests: WeakKeyDictionary[SupervisedProcess, bytes | None] = WeakKeyDictionary()
+        """That of the Secret with which each process was launched."""
+        self.regression = ""
+        """Why the daemon does not let the newest process serve, or "" if nothing has failed."""
         self._worker = worker
         self._secret = SecretWatch(directory)
+        self._supervisor = supervisor
         self._processes = processes
-        self._counters = counters
-        self._regression = regression
+        self._count = count
 
     @property
-    def problem(self) -> str:
-        """Why no process with today's Secret can replace the serving one, or "" if nothing prevents that."""
+    def _serving(self) -> SupervisedProcess | None:
+        return next((process for process in self._processes if process.is_serving), None)
+
+    def _problem(self) -> str:
         if self._secret.is_deleted:
             return _DELETED
-        serving = self._processes.serving
-        if serving is not None and serving.has_old_secret:
-            return self._regression()
+        if self._serving is not None and self._serving.outdated is Cause.SECRET_CHANGED:
+            return self._supervisor.status.problem or self.regression
         return ""
 
     async def wait_until_present(self) -> bytes | None:
@@ -57,24 +65,30 @@ class SecretReload:
             digest = await self._secret.read_digest()
             if not self._secret.is_deleted:
                 return digest
-            if self._processes.serving is None:
-                self._processes.problem = f"worker {self._worker}: {_DELETED}"
-                self._processes.notify()
+            if self._serving is None:
+                self._supervisor.update(problem=f"worker {self._worker}: {_DELETED}")
             await asyncio.sleep(_POLL_S)
 
-    async def has_changed_since_launch(self, process: ProcessHandle) -> bool:
-        """Read the Secret now, and return whether it was changed or deleted since `process` was launched."""
-        return self._differs(process, await self._secret.read_digest())
-
-    def _differs(self, process: ProcessHandle, digest: bytes | None) -> bool:
+    def _differs(self, process: SupervisedProcess, digest: bytes | None) -> bool:
         if digest is None:  # the Secret cannot be read now, so rely on the last reading
             return self._secret.is_deleted
-        return digest != process.secret_digest
+        return digest != self.digests[process]
+
+    async def hold_back_successors(self) -> None:
+        """Keep a successor from serving if the Secret has changed again since its launch.
+
+        It will be replaced itself, so its clients would see a second drain. And its Secret may be the only
+        reason why its services have started.
+        """
+        while True:
+            await asyncio.sleep(_SUCCESSOR_POLL_S)
+            latest = self._supervisor.latest
+            if latest is not None and not latest.is_serving:
+                latest.update(is_held_back=self._differs(latest, await self._secret.read_digest()))
 
     async def watch(self) -> None:
         """Ask for a successor whenever the latest process was launched with another Secret than today's."""
         digest: bytes | None = None
-        previous_problem = ""
         while True:
             await asyncio.sleep(_POLL_S)
             previous = digest
@@ -82,23 +96,21 @@ class SecretReload:
             if digest is None or digest != previous:
                 continue  # a certificate and its key may be written one after the other
 
-            problem = self.problem
+            problem = self._problem()
             if problem:
-                self._counters["worker.reload_failed"] += 1  # at each check, so that an alert keeps firing
-            if self._secret.is_deleted and problem != previous_problem:
+                self._count("worker.reload_failed")  # at each check, so that an alert keeps firing
+            if self._secret.is_deleted and problem != self._supervisor.status.reload_problem:
                 log.error("worker %s: %s: no new process is started", self._worker, problem)
-            previous_problem = problem
+            self._supervisor.update(reload_problem=problem)
 
             self._replace_if_outdated(digest)
 
     def _replace_if_outdated(self, digest: bytes) -> None:
-        latest = self._processes.latest
+        latest = self._supervisor.latest
         if latest is None or not self._differs(latest, digest):
             return
-        if self._secret.is_deleted and latest is self._processes.serving:
+        if self._secret.is_deleted and latest.is_serving:
             return  # it has the keys. A process that is still starting may lack them, so that one is ended.
-        if self._processes.is_draining:
+        if any(process.status.is_leaving for process in self._processes):
             return  # frequent changes must not pile up processes
-
-        latest.has_old_secret = True
-        self._processes.notify()
+        latest.set_outdated(Cause.SECRET_CHANGED)

@@ -12,6 +12,7 @@ import asyncio
 import json
 import logging
 import os
+import pickle
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
@@ -20,7 +21,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from juneau.base import log_levels, python_gc_tuning
-from juneau.base.asyncio_helpers import first_of
 from juneau.base.time_slices import paced, run_paced
 from juneau.linux import unix_sockets
 from juneau.model.ids import Vip
@@ -34,6 +34,8 @@ from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.packetplane.periodic_job import BackgroundJob
 from juneau.services import isolation
 from juneau.services.framework import QuestionError, VirtualService
+from juneau.supervision.config import BuiltInConfig, WorkerConfig
+from juneau.supervision.control import Order
 from juneau.supervision.heartbeat import Heartbeat
 from juneau.worker import library_logs
 from juneau.worker.host.registry import Registry
@@ -43,7 +45,7 @@ from juneau.worker.process import sandbox, service_runner
 from juneau.worker.process.recent_calls import RecentCalls
 from juneau.worker.process.service_runner import ServiceRunner
 from juneau.worker.servers.process import prepare
-from juneau.worker_protocol.messages import BuiltInConfig, Command, FdCommand, WorkerConfig, receive_fds
+from juneau.worker_protocol.messages import Command
 from juneau.worker_protocol.pod_identities import PodIdentities
 from juneau.worker_protocol.worker_metrics import family_to_json
 
@@ -108,19 +110,20 @@ class PodSockets:
 
 
 class BuiltInProcess(ServiceRunner):
+    _unpack = staticmethod(pickle.loads)
+
     def __init__(
         self,
         config: WorkerConfig,
         given: BuiltInConfig,
         services: list[VirtualService],
-        channel: asyncio.StreamWriter,
         beat: Heartbeat,
     ) -> None:
         self._bpf_maps = {spec: BpfMap(fd, spec, max_entries=size) for spec, fd, size in given.maps}
         self._dns_cache = DnsCache(self._bpf_maps, config.settings.mtu)
         self._grants = NameGrantMaps(self._bpf_maps)
         self._calls = RecentCalls(CallerMap(self._bpf_maps))
-        super().__init__(config, services, channel)
+        super().__init__(config, services)
         self._beat = beat
         self._loop = asyncio.get_running_loop()
         self._pods = PodSockets(self._dispatcher.paths, self._path_removed)
@@ -134,8 +137,6 @@ class BuiltInProcess(ServiceRunner):
         """
         self.replica.on_subnets = self._update_gateways
         self._listener = socket.socket(fileno=given.listener)
-        self._fd_channels: list[socket.socket] = []
-        self._daemons: asyncio.Queue[socket.socket] = asyncio.Queue()
         self._loop.add_reader(given.listener, self._accept)
         cache = self._dns_cache
         self._jobs = [BackgroundJob(each, SWEEP_SHARE) for each in (cache.renew_lease, cache.begin_sweep)]
@@ -164,7 +165,7 @@ class BuiltInProcess(ServiceRunner):
 
         The daemon sends a path before it connects the interface, so that message is already waiting.
         """
-        self._read_fd_channels()
+        self._read_orders()
         path = self._dispatcher.paths.get(ifindex)
         return path if path is not None and path.subnet_id == subnet_id else None
 
@@ -192,15 +193,10 @@ class BuiltInProcess(ServiceRunner):
 
     # The daemon
 
-    async def follow_daemons(self, reader: asyncio.StreamReader) -> None:
-        """Handle the messages of one daemon after another, until one of them says `stop`."""
-        while not await self.follow(reader):
-            self._set_frozen(True)
-            self._observe(None)
-            self._channel.close()
-            log.warning("the node daemon has exited: the built-in services go on with its last view")
-            reader, writer = await asyncio.open_unix_connection(sock=await self._daemons.get())
-            self.attach(writer)
+    def _on_daemon_lost(self) -> None:
+        super()._on_daemon_lost()
+        self._set_frozen(True)
+        log.warning("the node daemon has exited: the built-in services go on with its last view")
 
     async def handle(self, message: Command) -> None:
         match message:
@@ -223,47 +219,34 @@ class BuiltInProcess(ServiceRunner):
         self._grants.is_frozen = is_frozen
 
     def _thaw(self) -> None:
-        self._read_fd_channels()  # for the maps
+        self._read_orders()  # for the maps
         if self._dns_cache.is_frozen:
             self._set_frozen(False)
             self._dns_cache.clear()
 
     def _accept(self) -> None:
         with suppress(BlockingIOError):
-            channel, _ = self._listener.accept()
-            channel.setblocking(False)
-            self._fd_channels.append(channel)
-            self._loop.add_reader(channel.fileno(), self._read_fd_channels)
+            self.take_orders(self._listener.accept()[0])
 
-    def _read_fd_channels(self) -> None:
-        for channel in list(self._fd_channels):
-            try:
-                while True:
-                    self._handle_fds(*receive_fds(channel))
-            except BlockingIOError:
-                pass
-            except EOFError:
-                self._loop.remove_reader(channel.fileno())
-                self._fd_channels.remove(channel)
-                channel.close()
-
-    def _handle_fds(self, message: FdCommand, fds: list[int]) -> None:
-        match message:
+    def obey(self, order: Order, fds: list[int]) -> None:
+        match order:
             case "path", nic:
                 self._pods.put(nic, socket.socket(fileno=fds[0]))
             case "no path", ifindex:
                 self._pods.remove(ifindex)
             case ("prune",):
                 self._pods.prune()
-            case ("attach",):
-                self._daemons.put_nowait(socket.socket(fileno=fds[0]))
+            case ("attach",) if len(fds) > 1:  # from a daemon that adopts this process
                 os.close(self._beat.fd)
                 self._beat.fd = fds[1]
+                super().obey(order, fds)
             case ("maps",):  # the first message of each new owner
                 self._pods.expect_all()
                 for opened, fd in zip(self._bpf_maps.values(), fds, strict=True):
                     opened.close()
                     opened.fd = fd
+            case _:
+                super().obey(order, fds)
 
     async def close(self) -> None:
         self._reader.stop()  # clients retry a lost query, but not a rejected one
@@ -314,21 +297,21 @@ def _in_pieces(value: object) -> Iterator[str]:
 
 
 async def _main(
-    config: WorkerConfig, services: list[VirtualService], channel: socket.socket, beat: Heartbeat
+    config: WorkerConfig, services: list[VirtualService], parent: socket.socket, beat: Heartbeat
 ) -> None:
     assert config.built_in is not None
-    reader, writer = await asyncio.open_unix_connection(sock=channel)
-    process = BuiltInProcess(config, config.built_in, services, writer, beat)
-    supervisor_exit = unix_sockets.readable(config.built_in.supervisor)
-    await process.run(beat, first_of(process.follow_daemons(reader), supervisor_exit))
+    process = BuiltInProcess(config, config.built_in, services, beat)
+    process.take_orders(parent)
+    await process.run(beat, unix_sockets.readable(config.built_in.supervisor))
 
 
-def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
+def main(config: WorkerConfig, parent: socket.socket, beat: Heartbeat) -> int:
     import uvloop
 
     log_levels.configure()
     has_packages = bool(config.package.references)  # only a lab runs third-party packages here
     sites = isolation.with_shared(config.package.sites) if has_packages else []
+    assert config.sandbox is not None
     sandbox.enter(config.sandbox, config.profile, sites)
     prepare(config.sandbox.state_inside, patches_sockets=False)
     if has_packages:
@@ -338,9 +321,9 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
             services = own_services() + load_package(config.package)
         check(services)
     except (LoadError, ServiceError) as error:
-        return service_runner.report_problem(channel, error)
+        return service_runner.report_problem(parent, error)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_main(config, services, channel, beat))
+        runner.run(_main(config, services, parent, beat))
     return 0
 
 

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import fields
 from ipaddress import IPv4Address
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
 
 from juneau.base.time_slices import paced
@@ -34,15 +33,12 @@ _INFO: Final = tuple(
 """The names of the TcpInfo fields that go into a row's `info`: all but the state, the two ends and the queue
 sizes, which are columns of the row itself.
 """
-_OLDEST: Final = 50
 
 
-async def established(runner: ServiceRunner, per_vpc: int | None = None) -> AsyncIterator[Row]:
-    """Yield a row for each connection of this process whose handshake is complete, except those in TIME-WAIT.
-    `per_vpc` limits the rows to that many of each VPC's oldest connections.
-    """
+async def established(runner: ServiceRunner) -> AsyncIterator[Row]:
+    """Yield a row for each connection whose handshake is complete, except those in TIME-WAIT."""
     rows = await _Rows.of(runner)
-    async for vpc_id, conn in paced(_each(runner, lambda tcp: islice(tcp.connections(), per_vpc))):
+    async for vpc_id, conn in paced(_each(runner, lambda tcp: tcp.connections())):
         row = rows.row(vpc_id, conn.state.name, conn.local, conn.remote)
         info = conn.info()
         row |= {"recv_queue": conn.recv_queue_bytes, "send_queue": conn.send_queue_bytes}
@@ -50,12 +46,7 @@ async def established(runner: ServiceRunner, per_vpc: int | None = None) -> Asyn
         yield row | {"info": {name: getattr(info, name) for name in _INFO}}
 
 
-def oldest(runner: ServiceRunner) -> AsyncIterator[Row]:
-    """Yield the rows of the _OLDEST oldest connections of each VPC."""
-    return established(runner, _OLDEST)
-
-
-async def open_counts(runner: ServiceRunner) -> AsyncIterator[tuple[str, int, int]]:
+async def open_counts(runner: ServiceRunner) -> AsyncIterator[Row]:
     """Yield the service's name, the Subnet's id and the number of open TCP connections, for each listener of
     this process that has some.
     """
@@ -67,7 +58,7 @@ async def open_counts(runner: ServiceRunner) -> AsyncIterator[tuple[str, int, in
         subnet_id = binding.spec.tenant.subnet_id
         count = counts[*place, subnet_id]
         if count:
-            yield binding.name, subnet_id, count
+            yield {"service": binding.name, "subnet_id": subnet_id, "connections": count}
 
 
 async def _tcp_bindings(runner: ServiceRunner) -> AsyncIterator[tuple[tuple[int, int, int], Binding]]:

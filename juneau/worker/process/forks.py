@@ -11,8 +11,7 @@ import asyncio
 import logging
 import os
 import select
-import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 from juneau.netstack.aio.asyncio_internals import epoll_descriptor
@@ -22,9 +21,9 @@ log = logging.getLogger(__name__)
 RETURNED: Final = "a child of os.fork has returned into the event loop, so it exits (end it with os._exit)"
 
 
-def separate_from_loop(channel: socket.socket, tap_fds: Sequence[int]) -> None:
-    """Make each later fork lose its access to the running loop's epoll instance, the channel to the daemon
-    and the TAP. The fork exits if it runs that loop.
+def separate_from_loop(descriptors: Callable[[], Sequence[int]]) -> None:
+    """Make each later fork lose its access to the running loop's epoll instance, and to what `descriptors`
+    returns then. The fork exits if it runs that loop.
     """
     loop = asyncio.get_running_loop()
     epoll_fd = epoll_descriptor(loop)
@@ -33,7 +32,7 @@ def separate_from_loop(channel: socket.socket, tap_fds: Sequence[int]) -> None:
     def in_child() -> None:
         if loop.is_closed():  # other files may have these numbers by now
             return
-        for fd in {epoll_fd, channel.fileno(), *tap_fds} - {-1}:
+        for fd in {epoll_fd, *descriptors()} - {-1}:
             os.dup2(unused.fileno(), fd, inheritable=False)  # closing would free a number that the loop uses
         loop.call_soon(_exit)
 

@@ -16,7 +16,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from ipaddress import IPv4Address
@@ -32,8 +32,9 @@ from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender, TapSender
 from juneau.services import isolation
-from juneau.services.framework import VirtualService
-from juneau.supervision import nameservers
+from juneau.services.framework import STATE_VARIABLE, VirtualService
+from juneau.supervision import control, nameservers
+from juneau.supervision.config import WorkerConfig
 from juneau.supervision.heartbeat import BEAT_S, Heartbeat
 from juneau.supervision.memory_limit import MemoryLimit
 from juneau.supervision.settings import why_one_worker
@@ -47,8 +48,9 @@ from juneau.worker.servers import apps, own_log, unscoped_sockets, vpc_threads
 from juneau.worker.servers.loop import new_loop
 from juneau.worker.servers.process import prepare
 from juneau.worker.servers.uvicorn_internals.check import log_missing_protections
-from juneau.worker_protocol.messages import Command, WorkerConfig
+from juneau.worker_protocol.messages import Command
 from juneau.worker_protocol.pod_identities import PodIdentities
+from juneau.worker_protocol.worker_metrics import Resource
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -116,10 +118,12 @@ class PodPaths:
         self._deferred: dict[int, list[bytes]] = {}
         self._deferred_bytes: dict[int, int] = {}
         self._releasing: int | None = None
+        self._unconfirmed: set[int] = set()
         dispatcher.new_path = self._new_path
         dispatcher.defer = self._defer
 
     def identify(self, ifindex: int, pod: PodIdentity | None) -> None:
+        self._unconfirmed.discard(ifindex)
         self._identities.set(ifindex, pod)
         self.release(ifindex)
 
@@ -135,6 +139,22 @@ class PodPaths:
         while frames:
             self._dispatcher.read_one(frames.pop)
         self._releasing = None
+
+    def release_all(self) -> None:
+        for ifindex in list(self._deferred):
+            self.release(ifindex)
+
+    def expect_all(self) -> None:
+        """Mark all identities as unconfirmed, because a new daemon is about to send them again."""
+        self._unconfirmed = set(self._identities.by_ifindex)
+
+    def prune(self) -> Iterator[ReturnPath]:
+        """Forget the Pods that were deleted while no daemon could say so, and yield their paths."""
+        while self._unconfirmed:
+            ifindex = self._unconfirmed.pop()
+            self._identities.set(ifindex, None)
+            if path := self.remove(ifindex):
+                yield path
 
     def remove(self, ifindex: int) -> ReturnPath | None:
         return self._paths.pop(ifindex, None)
@@ -172,14 +192,11 @@ class PodPaths:
 class WorkerProcess(ServiceRunner):
     """The runner of third-party services. It writes its replies to its TAP, where BPF checks them."""
 
-    def __init__(
-        self, config: WorkerConfig, services: list[VirtualService], channel: asyncio.StreamWriter
-    ) -> None:
-        super().__init__(config, services, channel)
+    def __init__(self, config: WorkerConfig, services: list[VirtualService]) -> None:
+        super().__init__(config, services)
         self._paths = PodPaths(
             self._dispatcher, lambda: self.view, lambda ifindex: self._tell(("barrier", ifindex))
         )
-        self._config = config
         self.replica.on_view = self._find_cluster_dns
         self._heartbeat: Heartbeat | None = None
 
@@ -188,18 +205,29 @@ class WorkerProcess(ServiceRunner):
 
     def _on_start_deadline(self) -> None:
         if self._heartbeat is not None:
-            self._heartbeat.beat()  # tells the daemon how long the start may block
+            self._heartbeat.beat()  # tells the parent how long the start may block
 
     def _tune_collections(self) -> AbstractContextManager[None]:
         return python_gc_tuning.ordinary_collections()
 
     async def monitor_resources(self, memory: MemoryLimit) -> None:
+        confinement = self._config.sandbox
         # Linux limits the threads of a user, and the workers of a package with a state directory have one.
-        workers_of_user = self._config.shard.of if self._config.sandbox.state_user else 1
+        workers_of_user = self._config.shard.of if confinement and confinement.state_user else 1
         monitor = ResourceMonitor(
-            partial(measure, memory), self._tell, workers_of_user, self._count_connections
+            partial(measure, memory), self._note, workers_of_user, self._count_connections
         )
-        await first_of(monitor.run(), memory.follow_threads())
+        limited = [each for each in Resource if confinement or each is not Resource.THREADS]
+        await first_of(monitor.run(limited), memory.follow_threads())
+
+    def _note(self, note: control.Note) -> None:
+        for parent in self._parents:
+            control.send_note(parent, note)
+
+    def own_descriptors(self) -> list[int]:
+        """Return those of the TAP, and of the sockets to the parent and the daemon."""
+        links = [*self._parents, *([self._channel.get_extra_info("socket")] if self._channel else [])]
+        return [*self._config.tap_fds, *(link.fileno() for link in links if link is not None)]
 
     def allow_blocking_starts(self, beat: Heartbeat) -> None:
         """Let a lifespan block, as when it loads a model, while that delays no client of another service."""
@@ -220,6 +248,8 @@ class WorkerProcess(ServiceRunner):
         return sum(state in (ESTABLISHED, CLOSE_WAIT) for state in states)
 
     def _find_cluster_dns(self, view: ClusterView) -> None:
+        if self._config.sandbox is None:
+            return  # the process has the resolv.conf of its parent
         is_in_lab = self._config.sandbox.netns is not None
         named = self._config.sandbox.cluster_dns
         nameservers.COPY.set_cluster_dns(nameservers.cluster_dns(view, is_in_lab=is_in_lab, named=named))
@@ -237,21 +267,29 @@ class WorkerProcess(ServiceRunner):
                 path = self._paths.remove(ifindex)
                 if path is not None:
                     self._path_removed(path)
+            case "change", ("synced",):  # the daemon knows all its Pods by now
+                for path in self._paths.prune():
+                    self._path_removed(path)
+                self._paths.release_all()  # an earlier daemon may have owed the echo of a barrier
+                await super().handle(message)
             case _:
                 await super().handle(message)
 
+    def _on_attached(self) -> None:
+        self._paths.expect_all()
+
     def watch_sources(self, changed: Callable[[], bool]) -> None:
-        """Poll `changed`, and ask the daemon for a replacement process once it reports a changed source file.
+        """Poll `changed`, and ask the parent for a replacement process once it reports a changed source file.
         This process serves until the replacement does.
         """
         if changed():
-            self._tell(("outdated",))
+            self._note(("outdated",))
         else:
             asyncio.get_running_loop().call_later(BEAT_S, self.watch_sources, changed)
 
 
 def _debug_with(beat: Heartbeat) -> None:
-    """Make `breakpoint()` pause the heartbeats, so that the daemon does not kill the worker as blocked. Do
+    """Make `breakpoint()` pause the heartbeats, so that the parent does not kill the worker as blocked. Do
     nothing if PYTHONBREAKPOINT is set.
 
     In a detached lab and on a cluster, the debugger would read EOF and raise BdbQuit. There `breakpoint()`
@@ -297,12 +335,15 @@ def _unblock_sigint() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
 
 
-def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
+def main(config: WorkerConfig, parent: socket.socket, beat: Heartbeat) -> int:
     form = f"%(asctime)s %(levelname)s [{config.name}] %(name)s: %(message)s"
     log_levels.configure(form)
-    sandbox.enter(config.sandbox, config.profile, isolation.with_shared(config.package.sites))
+    if config.sandbox is None:
+        sandbox.restrict()
+    else:
+        sandbox.enter(config.sandbox, config.profile, isolation.with_shared(config.package.sites))
     isolation.keep_only(config.package.sites)  # only now, so that root imports nothing from there
-    memory = MemoryLimit(config.sandbox.memory_bytes, sandbox.PROCESSES)
+    memory = MemoryLimit(config.memory_bytes, sandbox.PROCESSES)
     memory.install()
     package_env.set_variables(config.package.name)
     log_levels.set_levels()
@@ -313,10 +354,16 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
     _start_processes_by_spawn()
     _unblock_sigint()
     _debug_with(beat)
-    prepare(config.sandbox.state_inside)
+    prepare(config.sandbox.state_inside if config.sandbox else os.environ.get(STATE_VARIABLE))
     own_log.separate("juneau", _printed.name)  # a handler of the package that writes to stdout would recurse
     sys.stdout = io.TextIOWrapper(StdoutLogger(), "utf-8", "backslashreplace", write_through=True)
-    sources = reload.Sources(config.sandbox.sources, config.package.references)
+    references = config.package.references
+    directories = (
+        config.sandbox.sources
+        if config.sandbox
+        else [each.directory for each in references if each.directory]
+    )
+    sources = reload.Sources(directories, references)
     python_gc_tuning.freeze_own_objects()
     try:
         services = load_package(config.package, configures_log=True)
@@ -325,7 +372,7 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
         if why:
             raise ServiceError(f"{why} (remove the package from serviceWorkers)")
     except (LoadError, ServiceError) as error:
-        status = service_runner.report_problem(channel, error)
+        status = service_runner.report_problem(parent, error)
         if not config.reload:
             return status
         sources.add_failed(error)
@@ -337,17 +384,15 @@ def main(config: WorkerConfig, channel: socket.socket, beat: Heartbeat) -> int:
         log_missing_protections()
 
     async def serve() -> None:
-        reader, writer = await asyncio.open_unix_connection(sock=channel)
-        forks.separate_from_loop(channel, config.tap_fds)
-        process = WorkerProcess(config, services, writer)
+        process = WorkerProcess(config, services)
+        process.take_orders(parent)
+        forks.separate_from_loop(process.own_descriptors)
         unscoped_sockets.watch(process.host.on_sent_to_node)
         if config.reload:
             process.watch_sources(sources.changed)
         process.allow_blocking_starts(beat)
         beat.reports_task_switches = True
-        await process.run(beat, first_of(process.follow(reader), process.monitor_resources(memory)))
-        if not writer.is_closing():
-            os.dup(channel.fileno())  # open until the exit: at EOF, the daemon would not wait for `atexit`
+        await process.run(beat, process.monitor_resources(memory))
         await vpc_threads.wait_until_ended()  # as asyncio waits for its default executor
 
     with asyncio.Runner(loop_factory=new_loop) as runner:

@@ -1,7 +1,7 @@
-"""Reports a worker's use of memory, threads and files to the daemon, and when one of them is exhausted.
+"""Reports a worker's use of memory, threads and files to its parent, and when one of them is exhausted.
 
 At a limit, a call fails but the process lives on. That is right for one oversized request. After a leak,
-though, the worker would fail the requests of all VPCs for ever, so the daemon must restart it.
+though, the worker would fail the requests of all VPCs for ever, so the parent must restart it.
 
 High usage alone is no reason: a large cache may be intended. And usage need not reach the limit, because it
 stops growing as soon as one request no longer fits. So the monitor also notes the errors that are logged.
@@ -19,14 +19,14 @@ import logging
 import os
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from juneau.base import forced_collections
+from juneau.supervision.control import Note
 from juneau.supervision.memory_limit import MemoryLimit
 from juneau.worker.process import sandbox
-from juneau.worker_protocol.messages import Report
 from juneau.worker_protocol.worker_metrics import FULL, NEAR_LIMIT, Resource, Usage
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ class ResourceMonitor:
     def __init__(
         self,
         measure: Callable[[Resource], Usage],
-        tell: Callable[[Report], None],
+        tell: Callable[[Note], None],
         workers_of_user: int = 1,
         count_connections: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -81,9 +81,9 @@ class ResourceMonitor:
         self._has_logged_failure = dict.fromkeys(Resource, False)
         self._watches_log = False
 
-    async def run(self) -> None:
+    async def run(self, resources: Sequence[Resource] = tuple(Resource)) -> None:
         while True:
-            for resource in Resource:
+            for resource in resources:
                 try:
                     self.check(resource)
                 except MemoryError:
@@ -99,7 +99,7 @@ class ResourceMonitor:
 
         usage = self._measure(resource)
         if usage != self._reported.get(resource):
-            self._tell(("usage", *usage))
+            self._tell(("usage", usage))
             self._reported[resource] = usage
         if usage.share < self._near_limit[resource]:
             pressure.clear()
@@ -124,7 +124,7 @@ class ResourceMonitor:
             gc.collect()
             usage = self._measure(resource)
             if usage.share >= failing_share:
-                self._tell(("exhausted", *usage))
+                self._tell(("exhausted", usage))
             pressure.clear()
         elif has_failed:
             forced_collections.request()
@@ -188,7 +188,7 @@ def measure(memory: MemoryLimit, resource: Resource) -> Usage:
         return Usage(resource, memory.used_bytes(), memory.limit_bytes)
     if resource is Resource.THREADS:
         return Usage(resource, _count_threads(), sandbox.PROCESSES)
-    return Usage(resource, _count_files(), sandbox.FILES)
+    return Usage(resource, _count_files(), sandbox.file_limit())
 
 
 def _count_threads() -> int:
@@ -206,4 +206,4 @@ def _count_files() -> int:
     except OSError as error:
         if error.errno != errno.EMFILE:
             raise
-        return sandbox.FILES
+        return sandbox.file_limit()

@@ -23,9 +23,9 @@ from juneau.linux.libc import libc
 from juneau.linux.parent_death import signal_at_end
 from juneau.services import secret_files
 from juneau.supervision import nameservers, state_directories
+from juneau.supervision.config import Profile, Sandbox
 from juneau.supervision.visible_files import ETC, ON_DISK, SYSTEM, WRITABLE, real_paths, shown
 from juneau.worker.process import temporary_disk
-from juneau.worker_protocol.messages import Profile, Sandbox
 
 log = logging.getLogger(__name__)
 
@@ -59,12 +59,9 @@ def enter(sandbox: Sandbox, profile: Profile, sites: Sequence[str] = ()) -> None
     of_package = (*sandbox.sources, *sandbox.readable, *map(Path, sites))
     visible = shown(of_package)
     real_by_given = real_paths(of_package)
-    flags = namespaces.CLONE_NEWNS | namespaces.CLONE_NEWIPC
-    if not sandbox.has_network:
-        flags |= namespaces.CLONE_NEWNET
-    elif sandbox.netns is not None:
+    if sandbox.netns is not None:
         namespaces.set_netns(str(sandbox.netns))
-    namespaces.unshare(flags)
+    namespaces.unshare(namespaces.CLONE_NEWNS | namespaces.CLONE_NEWIPC)
     mounts.keep_mounts_here()
     _build(sandbox, visible, profile)
     os.chroot(sandbox.place)
@@ -79,9 +76,27 @@ def enter(sandbox: Sandbox, profile: Profile, sites: Sequence[str] = ()) -> None
     tempfile.tempdir = None
     _drop_privileges(sandbox.state_user or sandbox.uid, sandbox.uid)
     if profile.has_limits:
-        signal_at_end(signal.SIGKILL)  # only now, as setresuid clears PR_SET_PDEATHSIG
-        _set_limits()
-    seccomp.restrict(profile.bpf_commands)
+        resource.setrlimit(resource.RLIMIT_NPROC, (PROCESSES, PROCESSES))
+        restrict()  # only now, as setresuid clears PR_SET_PDEATHSIG
+    else:
+        seccomp.restrict(profile.bpf_commands)
+
+
+def restrict() -> None:
+    """Apply the part of a worker's sandbox that needs no root: the process ends with its parent, has a limit
+    of open files, dumps no core, and cannot change its TAP, for which it would need no capability.
+
+    Memory is limited separately, by the module `memory_limit`.
+    """
+    signal_at_end(signal.SIGKILL)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit(),) * 2)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    capabilities.forbid_new_privileges()
+    seccomp.restrict()
+
+
+def file_limit() -> int:
+    return min(FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
 
 
 def _build(sandbox: Sandbox, visible: Collection[Path], profile: Profile) -> None:
@@ -226,12 +241,3 @@ def _drop_privileges(uid: int, gid: int) -> None:
     capabilities.keep_only(capabilities.CAP_DAC_READ_SEARCH)
     capabilities.forbid_new_privileges()
     libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)  # otherwise /proc/self would belong to root
-
-
-def _set_limits() -> None:
-    """Set the process's resource limits for open files and processes, and disable core dumps. Memory is
-    limited separately, by the module `memory_limit`.
-    """
-    resource.setrlimit(resource.RLIMIT_NOFILE, (FILES, FILES))
-    resource.setrlimit(resource.RLIMIT_NPROC, (PROCESSES, PROCESSES))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -1,5 +1,7 @@
 """What a worker and the process of the built-in services share: the TCP/IP stacks, the services that run on
-them, and the channel to the node daemon.
+them, the channel to the node daemon, and the orders of the parent process.
+
+Without a daemon, a process serves from its last view, until its parent passes it a channel to the next one.
 """
 
 from __future__ import annotations
@@ -13,11 +15,11 @@ import signal
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
-from typing import Any, Final, NoReturn, cast
+from contextlib import AbstractContextManager, suppress
+from typing import Any, Final, NoReturn
 
 from juneau.base import python_gc_tuning
-from juneau.base.asyncio_helpers import first_of
+from juneau.base.asyncio_helpers import BackgroundTasks, first_of
 from juneau.base.packet_event_counter import Counts
 from juneau.base.time_slices import checkpoint, paced
 from juneau.model.cluster import ClusterView
@@ -32,21 +34,26 @@ from juneau.packetplane.io.sender import Sender
 from juneau.packetplane.io.tap import ReceivedTap
 from juneau.services import draining, secret_files
 from juneau.services.framework import FIRST_FOREIGN_ID, VirtualService
-from juneau.supervision import nameservers
+from juneau.supervision import control, nameservers
+from juneau.supervision.config import WorkerConfig
 from juneau.supervision.heartbeat import Heartbeat
-from juneau.supervision.settings import Shard, why_one_worker
+from juneau.supervision.settings import why_one_worker
 from juneau.worker.host.hosted_service import NotRunning
 from juneau.worker.host.registry import Registry
 from juneau.worker.host.service_manager import ServiceManager
 from juneau.worker.process import connections
+from juneau.worker.process.draining import wait_until_drained
 from juneau.worker.process.metrics_collector import MetricsCollector
 from juneau.worker.process.stacks import Stacks
 from juneau.worker.process.view_replica import ViewReplica
 from juneau.worker.servers import process_exit
 from juneau.worker.servers.task_exits import contain_exits
 from juneau.worker_protocol import messages
-from juneau.worker_protocol.messages import Change, Command, Report, WorkerConfig
+from juneau.worker_protocol.attachment import LONGEST_PROBLEM
+from juneau.worker_protocol.messages import Command, Report
 from juneau.worker_protocol.package_metrics import Quota
+from juneau.worker_protocol.shard import Shard
+from juneau.worker_protocol.worker_metrics import counter_row
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +66,7 @@ _UNSENT_PACKETS: Final = 4 << 20
 `capture.lost`.
 """
 _FAILED: Final = 1
+_FLUSH_S: Final = 1.0
 
 
 class _RemoteMaps:
@@ -78,17 +86,17 @@ class _RemoteMaps:
 
     def add_vip(self, vip: Vip, /) -> None:
         self.macs[vip.tenant.subnet_id, vip.ip.packed] = vip.mac
-        self._ask(("vip", messages.vip_to_json(vip), True))
+        self._ask(("vip", vip, True))
 
     def remove_vip(self, vip: Vip, /) -> None:
         self.macs.pop((vip.tenant.subnet_id, vip.ip.packed), None)
-        self._ask(("vip", messages.vip_to_json(vip), False))
+        self._ask(("vip", vip, False))
 
     def bind_service(self, spec: ServiceSpec, /) -> None:
-        self._ask(("port", messages.spec_to_json(spec), True))
+        self._ask(("port", spec, True))
 
     def unbind_service(self, spec: ServiceSpec, /) -> None:
-        self._ask(("port", messages.spec_to_json(spec), False))
+        self._ask(("port", spec, False))
 
     def _ask(self, request: Report) -> None:
         if not self.is_ending:
@@ -98,19 +106,23 @@ class _RemoteMaps:
 class ServiceRunner:
     """The services of one process, with their stacks."""
 
-    def __init__(
-        self, config: WorkerConfig, services: list[VirtualService], channel: asyncio.StreamWriter
-    ) -> None:
-        """Connect `services` to the TAP device in `config`, through one TCP/IP stack for each VPC.
+    _unpack: Callable[[bytes], Command | None] = staticmethod(messages.unpacked)
 
-        `channel` is the stream to the node daemon.
-        """
+    def __init__(self, config: WorkerConfig, services: list[VirtualService]) -> None:
+        """Connect `services` to the TAP device in `config`, through one TCP/IP stack for each VPC."""
         loop = asyncio.get_running_loop()
         shared_loop = SharedLoop(loop)
         settings = config.settings
         tap = ReceivedTap(config.tap_fds)
 
-        self._channel = channel
+        self._config = config
+        self._channel: asyncio.StreamWriter | None = None
+        self._next_channels: asyncio.Queue[socket.socket] = asyncio.Queue()
+        self._parents: list[socket.socket] = []
+        """The sockets on which orders arrive. Only the built-in services can have more than one."""
+        self._must_stop = asyncio.Event()
+        self._drains = BackgroundTasks("drain")
+        self._reported_starts: dict[tuple[int, int], NotRunning] = {}
         self._counters: Counter[str] = Counts()
         self._missed: Counter[int] = Counter()
         """Packets that were left out of the captures and not reported yet, by ifindex."""
@@ -129,7 +141,7 @@ class ServiceRunner:
             lambda vpc_id, ip: None,  # no route lookup for connections that a stack opens
             answers_everywhere=config.profile.reads_default_tap,
             shared_loop=shared_loop,
-            memory_bytes=config.sandbox.memory_bytes,
+            memory_bytes=config.memory_bytes,
         )
 
         # The services, and their view of the cluster
@@ -162,8 +174,6 @@ class ServiceRunner:
         self._reader = WorkerTapReader(tap, self._dispatcher, settings, self._counters, lambda tap: None)  # type: ignore[arg-type]
         shared_loop.read_queued = self._reader.read_queued
 
-        self.attach(channel)
-
     def _new_sender(self, config: WorkerConfig) -> Sender:
         raise NotImplementedError
 
@@ -180,13 +190,81 @@ class ServiceRunner:
         """React before a start that may block the event loop. Only a worker allows such starts."""
 
     async def run(self, beat: Heartbeat, until: Awaitable[object]) -> None:
-        """Apply the cluster's changes and send heartbeats until `until` completes. Then stop the services."""
+        """Apply the cluster's changes and send heartbeats until `until` completes, or the parent says so.
+        Then stop the services.
+        """
         contain_exits(asyncio.get_running_loop())
         beating = asyncio.create_task(beat.run())
         with self._tune_collections():
-            await first_of(until, self.replica.run(), python_gc_tuning.trim_regularly())
+            await first_of(
+                until,
+                self._must_stop.wait(),
+                self._follow_daemons(),
+                self.replica.run(),
+                python_gc_tuning.trim_regularly(),
+            )
+            await self._drains.cancel()
             await self.close()
+            await self._send_last_counters()
         beating.cancel()
+
+    # The parent
+
+    def take_orders(self, parent: socket.socket) -> None:
+        parent.setblocking(False)
+        self._parents.append(parent)
+        asyncio.get_running_loop().add_reader(parent.fileno(), self._read_orders)
+
+    def _read_orders(self) -> None:
+        for parent in list(self._parents):
+            try:
+                while True:
+                    self.obey(*control.receive_order(parent))
+            except BlockingIOError:
+                pass
+            except EOFError:  # a worker is killed with its parent, and the built-in services go on
+                asyncio.get_running_loop().remove_reader(parent.fileno())
+                self._parents.remove(parent)
+                parent.close()
+
+    def obey(self, order: control.Order, fds: list[int]) -> None:
+        match order:
+            case ("attach",):
+                self._next_channels.put_nowait(socket.socket(fileno=fds[0]))
+            case "nameservers", texts:
+                if nameservers.COPY.update(texts):
+                    self.host.view_changed(set(self.view.vpcs.values()))  # cached answers may be outdated
+            case ("replaced",):
+                self.host.on_replaced()
+            case ("leave",):
+                self.host.begin_drain()
+            case "drain", deadline, seconds:
+                self._drains.start(self._drain(deadline, seconds))
+            case ("stop",):
+                self._must_stop.set()
+
+    async def _drain(self, deadline: float, seconds: float) -> None:
+        who = f"worker {self._config.name}"
+        await wait_until_drained(who, self.stacks, self.host.accepted_work, deadline, seconds)
+        self._must_stop.set()
+
+    # The daemon
+
+    async def _follow_daemons(self) -> None:
+        while True:
+            reader, writer = await asyncio.open_unix_connection(sock=await self._next_channels.get())
+            self.attach(writer)
+            async for message in messages.read_all(reader, self._unpack):
+                await self.handle(message)
+                await checkpoint()
+            writer.close()
+            self._on_daemon_lost()
+
+    def _on_attached(self) -> None:
+        """React before a new daemon's first message."""
+
+    def _on_daemon_lost(self) -> None:
+        self._observe(None)
 
     def attach(self, channel: asyncio.StreamWriter) -> None:
         """Use `channel` to a new daemon from now on, and send that daemon the names of the services and all
@@ -194,8 +272,9 @@ class ServiceRunner:
         """
         self._channel = channel
         self._changes_applied = 0
-        self._reported_starts: dict[tuple[int, int], NotRunning] = {}
+        self._reported_starts = {}
         self.replica.restart_count()
+        self._on_attached()
         for task in self._answering:
             task.cancel()  # these answer requests of the previous daemon
 
@@ -205,15 +284,6 @@ class ServiceRunner:
             self._maps.add_vip(vip)
         for spec in ports:
             self._maps.bind_service(spec)
-
-    async def follow(self, reader: asyncio.StreamReader) -> bool:
-        """Handle the daemon's messages. Return True if it says `stop`, and False if it exits."""
-        async for message in messages.read_all(reader):
-            if message == ("stop",):
-                return True
-            await self.handle(message)
-            await checkpoint()
-        return False
 
     def _on_changes_applied(self, count: int) -> None:
         self._changes_applied = count
@@ -245,13 +315,13 @@ class ServiceRunner:
         self._reported_starts = not_running
 
     def _tell(self, report: Report) -> None:
-        self._send(messages.packed_json(report))
+        self._send(messages.packed_report(report))
 
     def _send(self, packed: bytes) -> None:
         """Write to the daemon unless it has exited. asyncio would ignore that write, but uvloop raises an
         error.
         """
-        if not self._channel.is_closing():
+        if self._channel is not None and not self._channel.is_closing():
             self._channel.write(packed)
 
     @property
@@ -263,13 +333,11 @@ class ServiceRunner:
         match message:
             # Read the TAP only after this message. Until then BPF may drop our replies, because during a
             # worker's outage its addresses point to the default TAP.
-            case ("serve",):
+            case ("serve",) if not self._reads_tap:
                 self._reader.start(asyncio.get_running_loop())
                 self._reads_tap = True
-            case ("drain",):
-                self.host.begin_drain()
-            case ("replaced",):
-                self.host.on_replaced()
+            case ("ping",):
+                self._tell(("pong",))
             case "observe", is_wanted:
                 self._observe(self._capture_packet if is_wanted else None)
             case "ask", number, what, arguments:
@@ -277,11 +345,8 @@ class ServiceRunner:
                 task = asyncio.create_task(self._answer(number, what, *arguments))
                 self._answering.add(task)
                 task.add_done_callback(self._answering.discard)
-            case "nameservers", texts:
-                if nameservers.COPY.update(texts):
-                    self.host.view_changed(set(self.view.vpcs.values()))  # cached answers may be outdated
-            case _:
-                self.replica.add(cast(Change, message))
+            case "change", change:
+                self.replica.add(change)
 
     def _path_removed(self, path: ReturnPath) -> None:
         self._sender.forget([path])
@@ -296,6 +361,16 @@ class ServiceRunner:
         await self.registry.close()
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()
+
+    async def _send_last_counters(self) -> None:
+        """Without them, the last requests and what the end of the process has cut would be missing."""
+        if self._channel is not None and not self._channel.is_closing():
+            await self._answer(messages.LAST_COUNTERS, "counters")
+            with suppress(
+                ConnectionError, TimeoutError, RuntimeError
+            ):  # the last is uvloop's for a closed one
+                self._channel.transport.set_write_buffer_limits(0)
+                await asyncio.wait_for(self._channel.drain(), _FLUSH_S)
 
     # Diagnostics
 
@@ -315,7 +390,7 @@ class ServiceRunner:
         `reason` is why the stack has dropped the packet, if it has.
         """
         ifindex = path.ifindex if isinstance(path, ReturnPath) else 0
-        if self._channel.transport.get_write_buffer_size() > _UNSENT_PACKETS:
+        if self._channel is not None and self._channel.transport.get_write_buffer_size() > _UNSENT_PACKETS:
             self._counters["capture.lost"] += 1
             self._missed[ifindex] += 1
             return
@@ -339,7 +414,8 @@ class ServiceRunner:
         """Run the handler for the daemon's request `what`, and send its rows under the request's id `number`.
         They go in chunks, so that neither process is busy for long.
         """
-        rows = self._answers()[what](*arguments)
+        answers = self._answers()
+        rows = answers[what](*arguments) if what in answers else ()  # a later daemon may know further ones
         if not isinstance(rows, AsyncIterator):
             rows = paced(rows)
 
@@ -367,50 +443,48 @@ class ServiceRunner:
             "metrics": self._collector.rows,
             "captured": self._tell_missed,
             "conns": lambda: connections.established(self),
-            "oldest": lambda: connections.oldest(self),
+            "unready": self.host.report.unready,
             "work": self.host.accepted_work,
             "open": lambda: connections.open_counts(self),
             "listeners": lambda: connections.listeners(self),
             "remnants": lambda: connections.remnants(self),
         }
 
-    def _counter_rows(self) -> Iterator[tuple[str, int, int, str, dict[str, int]]]:
-        """Yield one row for each group of counters: the members of its `Source`, and the counts by event."""
-        yield "plane", 0, 0, "", dict(self._counters)
+    def _counter_rows(self) -> Iterator[dict[str, Any]]:
+        yield counter_row(("plane", 0, 0, ""), self._counters)
         for vpc_id, stack in self.stacks:
-            yield "stack", vpc_id, 0, "", stack.stack.counters.snapshot()
+            yield counter_row(("stack", vpc_id, 0, ""), stack.stack.counters.snapshot())
             if (account := stack.scheduler.account) is not None:
-                yield "busy", vpc_id, 0, "", {"us": int(account.busy_s * 1e6)}
+                yield counter_row(("busy", vpc_id, 0, ""), {"us": int(account.busy_s * 1e6)})
         for labels, events in self.registry.metrics.snapshot().items():
-            yield "service", *labels.tenant, labels.service, events
+            yield counter_row(("service", *labels.tenant, labels.service), events)
         for service, durations in list(self.registry.metrics.request_durations.items()):
-            yield "durations", 0, 0, service, dict(durations)
+            yield counter_row(("durations", 0, 0, service), durations)
 
 
-def report_problem(channel: socket.socket, error: Exception) -> int:
-    """Log `error`, and send it to the daemon as the reason why the services cannot be loaded. Return 1, the
+def report_problem(parent: socket.socket, error: Exception) -> int:
+    """Log `error`, and send it to the parent as the reason why the services cannot be loaded. Return 1, the
     exit status for this process.
     """
     log.error("%s", error, exc_info=error.__cause__)
-    channel.sendall(messages.packed_json(("problem", str(error)[: messages.LONGEST_PROBLEM])))
+    control.send_note(parent, ("problem", str(error)[:LONGEST_PROBLEM]))
     return _FAILED
 
 
 def run_program(
-    main: Callable[[WorkerConfig, socket.socket, Heartbeat], int], channel_fd: str, beat_fd: str
+    main: Callable[[WorkerConfig, socket.socket, Heartbeat], int], parent_fd: str, beat_fd: str
 ) -> NoReturn:
-    """Run a service process: read its configuration from the node daemon, call `main`, and exit with its
-    result.
+    """Run a service process: read its configuration from its parent, call `main`, and exit with its result.
 
-    `channel_fd` and `beat_fd` are command-line arguments: the inherited descriptors for the daemon's messages
-    and for the heartbeat.
+    `parent_fd` and `beat_fd` are command-line arguments: the inherited descriptors for the messages of
+    `control` and for the heartbeat.
     """
     # Ctrl-C is for the program in the foreground. Blocked, because servers may install a handler for it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    channel = socket.socket(fileno=int(channel_fd))
+    parent = socket.socket(fileno=int(parent_fd))
     try:
-        config = messages.read_config(channel)
-    except EOFError:  # the daemon has closed the channel
+        config, _ = control.receive_order(parent)
+    except EOFError:
         os._exit(_FAILED)
-    status = main(config, channel, Heartbeat(int(beat_fd)))
+    status = main(config, parent, Heartbeat(int(beat_fd)))
     process_exit.end(status)

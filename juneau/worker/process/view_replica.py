@@ -90,12 +90,12 @@ class ViewReplica:
         match change:
             # A whole view comes in three parts: its fields, its objects in chunks, and "synced".
             case "view", fields:
-                self._incoming_view = ClusterView(**fields, synced=False)
+                self._incoming_view = ClusterView(**fields._asdict(), synced=False)
             case "items", items:
                 assert self._incoming_view is not None  # after `view`
                 for item in items:
                     self._incoming_view.put(item)
-            case "synced", _:
+            case ("synced",):
                 assert self._incoming_view is not None
                 await self._replace_view(self._incoming_view)
                 self._incoming_view = None

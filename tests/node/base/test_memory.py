@@ -174,7 +174,7 @@ async def test_cycles_that_a_resync_leaves_do_not_pile_up(maps, monkeypatch):
 
 TRIMMED = """
 import asyncio
-from juneau.node.base import python_gc_tuning as memory
+from juneau.base import python_gc_tuning as memory
 def resident():
     return int(open("/proc/self/statm").read().split()[1])
 async def main():
@@ -197,7 +197,7 @@ def test_the_buffers_of_a_burst_are_returned_although_no_connection_closed():
 
 REUSED = """
 import asyncio, resource
-from juneau.node.base import python_gc_tuning
+from juneau.base import python_gc_tuning
 def count_page_faults(size=1_000_000):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     for _ in range(100):

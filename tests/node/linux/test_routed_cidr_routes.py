@@ -6,7 +6,7 @@ import pytest
 
 from juneau.node.networking import host_link, routed_cidr_routes
 from juneau.node.networking.netns import run_inside
-from juneau.node.workers.egress_rules import BUILT_IN_UID
+from juneau.supervision.config import BUILT_IN_UID
 from tests.node.linux.routing_node import node as node
 from tests.node.linux.routing_node import shell
 

@@ -52,8 +52,13 @@ USED = {
             underlay_firewall.WRONG_INTERFACE,
         )
     },
-    "service": {name for name in names("services", SERVICE_NAME, PROXY_NAME) if not NO_COUNTERS.match(name)}
-    | {f"caller-lookup.{name}" for name in names("services/caller_lookup", LOOKUP_EVENT)},
+    "service": {
+        name
+        for directory in ("services", "worker")
+        for name in names(directory, SERVICE_NAME, PROXY_NAME)
+        if not NO_COUNTERS.match(name)
+    }
+    | {f"caller-lookup.{name}" for name in names("services/built_in/caller_lookup", LOOKUP_EVENT)},
 }
 LINES = {"stack": STACK, "plane": PLANE, "service": SERVICE}
 

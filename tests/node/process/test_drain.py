@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from juneau.node.process.handover import Handovers, drain
 from juneau.node.workers.channel_to_worker import NoAnswer
-from juneau.node.workers.worker_lifecycle import Worker
+from juneau.supervision.worker_program import WorkerProgram
 from juneau.testing.network import Network
+from juneau.worker.process import draining
+
+NO_WORKERS = WorkerProgram((), None)
 
 
 def node_with(rows: Any, work: Any = set) -> Any:
@@ -43,7 +47,12 @@ async def test_a_successor_that_is_still_starting_gets_more_than_the_drain_time(
 
     lock = Mock(is_settled=False)
     handovers = Handovers(
-        lock, Mock(keep_touching=forever), lambda: AsyncMock(start=lambda **_: forever()), forever, 0.1
+        lock,
+        Mock(keep_touching=forever),
+        lambda: AsyncMock(start=lambda **_: forever()),
+        forever,
+        0.1,
+        NO_WORKERS,
     )
     signalled = asyncio.Event()
     signalled.set()
@@ -96,13 +105,20 @@ def test_an_upgrade_waits_for_the_connections_of_a_blocked_worker(
     assert ("worker shop has not responded" in caplog.text) == (blocked_until == 99)
 
 
+async def drain_a_worker(monkeypatch, connections, work, seconds):
+    """`connections` returns rows like those of "conns", which stand for the connections of one stack."""
+    monkeypatch.setattr(draining, "is_finished", lambda row: row.get("finished"))
+    stacks = [(1, Mock(stack=Mock(tcp=Mock(connections=connections))))]
+    await draining.wait_until_drained("worker shop", stacks, work, time.monotonic() + seconds, seconds)
+
+
 @pytest.mark.parametrize(
     ("drain_s", "connections_s", "work_s", "expected_s", "logged"),
     [
-        (0, 0, 0, 5, "has cut 0 connections"),  # 5 s are for datagrams
-        (0, 0, 14, 14, "has cut 0 connections"),
-        (0, 0, 99, 20, "['shop'] still run"),
-        (10, 99, 0, 20, "2 connections to services did not end within 20 s"),
+        (20, 0, 0, 0, "has cut 0 connections"),
+        (20, 0, 14, 14, "has cut 0 connections"),
+        (20, 0, 99, 20, "['shop'] still run"),
+        (20, 99, 0, 20, "2 connections to services did not end within 20 s"),
         (60, 45, 0, 45, "has cut 0 connections"),
         (60, 99, 0, 60, "2 connections to services did not end within 60 s"),
     ],
@@ -111,18 +127,13 @@ def test_the_drain_of_a_replaced_worker(
     drain_s, connections_s, work_s, expected_s, logged, caplog, monkeypatch
 ):
     async def replace(now):
-        async def ask(what):
-            if 8 < now() < 10:
-                raise NoAnswer("blocked")
-            if what == "work":
-                return [["shop", 1], "invalid"] if now() < work_s else []
+        def connections():
             return [{"state": "ESTABLISHED"}] * 2 if now() < connections_s else []
 
-        process = Mock(channel=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
-        await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, drain_s)._drain(process)
-        process.stop.assert_awaited_once()
+        await drain_a_worker(
+            monkeypatch, connections, lambda: [("shop", 1)] if now() < work_s else [], drain_s
+        )
 
-    monkeypatch.setattr("juneau.node.workers.worker_diagnostics.version_of", str)
     caplog.set_level(logging.INFO)
     assert virtual_seconds_of(replace) == expected_s
     assert logged in caplog.text
@@ -141,17 +152,12 @@ HALF_CLOSED = {"remote": 2, "state": "FIN_WAIT_2", "finished": False}
     ],
 )
 def test_a_finished_connection_holds_no_drain_open(who, rows, waits, logged, caplog, monkeypatch):
-    async def ask(what):
-        return {"oldest": rows[:1], "conns": rows, "work": []}[what]
-
     async def run(now):
         if who == "daemon":
             await drain(node_with(lambda *_: rows), 20)
         else:
-            process = Mock(channel=Mock(ask=ask), stop=AsyncMock(), ended=asyncio.Future())
-            await Worker(MagicMock(exports_metrics=False), MagicMock(), 10, 0)._drain(process)
+            await drain_a_worker(monkeypatch, lambda: rows, list, 20)
 
-    monkeypatch.setattr("juneau.node.workers.worker_diagnostics.version_of", str)
     caplog.set_level(logging.INFO)
     assert (virtual_seconds_of(run) == 20) == waits
     assert logged in caplog.text

@@ -9,6 +9,7 @@ import pytest
 from juneau.node.process import handover
 from juneau.node.process.handover import Handovers
 from juneau.packetplane import PlaneError
+from juneau.supervision.worker_program import WorkerProgram
 from juneau.testing.network import Network
 
 
@@ -33,7 +34,7 @@ class Process:
         self._successors = asyncio.Queue()
         self.lock = Mock(wait_for_successor=self._successors.get, stand_by=lambda _: asyncio.sleep(1))
         readiness = Mock(keep_touching=forever, set=self.reported.append)
-        self._handovers = Handovers(self.lock, readiness, self._make, forever, 0)
+        self._handovers = Handovers(self.lock, readiness, self._make, forever, 0, WorkerProgram((), None))
 
     def _make(self):
         daemon = AsyncMock(start=AsyncMock(side_effect=self.start_error))

@@ -14,7 +14,8 @@ from juneau.control.api.resources import Pod
 from juneau.control.store.interface import Unavailable
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.worker_state import WorkerState
-from juneau.supervision.settings import ServiceOptions, Shard
+from juneau.supervision.settings import ServiceOptions
+from juneau.worker_protocol.shard import Shard
 from tests.timing.waiting import until
 
 RUNS = WorkerState("note", "1.2", frozenset(["note"]), {}, Shard(), 0, True, "", (), {})

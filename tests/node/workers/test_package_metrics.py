@@ -20,11 +20,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from juneau.node.observe.package_metrics_text import written
 from juneau.node.workers import metrics_reader
 from juneau.node.workers.metrics_reader import MetricsReader
-from juneau.supervision.settings import Shard
 from juneau.worker.process.metrics_collector import MetricsCollector, collect
 from juneau.worker_protocol import messages
 from juneau.worker_protocol.package_metrics import SUFFIXES, Quota, checked
-from tests.node.workers.worker_channels import channels
+from juneau.worker_protocol.shard import Shard
+from tests.node.workers.worker_channels import channels, next_request
 
 OURS = {"package": "shop", "worker": "1"}
 GOOD = [("family", "good", "gauge", "Help."), ("sample", "good", {}, 1)]
@@ -203,16 +203,15 @@ async def test_a_collector_that_raises_or_blocks_is_reported_and_the_event_loop_
 async def worker():
     """Yield a channel, and a function that responds to its next request."""
     async with channels() as (channel, reader, writer):
-        requests, listening = messages.read_all(reader), asyncio.create_task(channel.listen())
+        listening = asyncio.create_task(channel.listen())
 
         async def respond(*pieces):
-            _, number, *_ = await anext(requests)
+            _, number, *_ = await next_request(reader)
             for piece in (*pieces, None):
-                writer.write(messages.packed_json(("answer", number, piece)))
+                writer.write(messages.packed_report(("answer", number, piece)))
 
         yield channel, respond
         listening.cancel()
-        await requests.aclose()
 
 
 async def test_a_late_worker_shows_its_previous_values_but_its_successor_does_not(monkeypatch):

@@ -8,7 +8,8 @@ import pytest
 
 from juneau.worker.process import resource_monitor
 from juneau.worker.process.resource_monitor import ResourceMonitor
-from juneau.worker_protocol.worker_metrics import Resource, Usage, usage_from_json
+from juneau.worker_protocol import codec
+from juneau.worker_protocol.worker_metrics import Resource, Usage
 
 ERRORS = {
     Resource.MEMORY: MemoryError(),
@@ -78,7 +79,7 @@ def test_connections_explain_no_memory():
 
 def test_high_usage_is_no_reason_while_nothing_fails_for_it(worker):
     assert not worker.run(100, percent=95, error=ValueError())
-    assert worker.reports == [("usage", worker.resource, 95, 100)]
+    assert worker.reports == [("usage", Usage(worker.resource, 95, 100))]
 
 
 def test_oversized_requests_restart_no_worker_that_has_room(worker):
@@ -122,6 +123,6 @@ def test_an_error_may_be_its_own_cause():
 
 
 @pytest.mark.parametrize("report", [("disk", 1, 2), ("files", 1, 0), ("files", -1, 2), ("files", 10**400, 2)])
-def test_the_daemon_refuses_a_malformed_report(report):
+def test_a_malformed_report_is_refused(report):
     with pytest.raises(ValueError, match=report[0]):
-        usage_from_json(*report)
+        codec.from_json(Usage, dict(zip(Usage._fields, report, strict=True))).checked()

@@ -25,7 +25,7 @@ RELOAD = Ending(Cause.SOURCE_CHANGED, "is outdated", is_orderly=True, has_served
         (RELOAD, 4, 0, 0.1, "worker.restarts"),
         (RELOAD._replace(has_served=False), 4, 4, 8, "worker.restarts"),
         (CRASH._replace(cause=Cause.SECRET_CHANGED), 4, 0, 0, "worker.new_secret"),
-        (CRASH._replace(cause=Cause.NETWORK_ALLOWED), 4, 0, 4, None),
+        (CRASH._replace(cause=Cause.NODE_CHANGED), 4, 0, 4, None),
     ],
 )
 def test_the_delay_and_the_counter(ending, backoff_s, delay_s, next_backoff_s, counter):

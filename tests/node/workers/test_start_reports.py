@@ -12,6 +12,7 @@ from juneau.services import Registry, VirtualService
 from juneau.worker.host.service_manager import ServiceManager
 from juneau.worker.members import id_of
 from juneau.worker.process.service_runner import ServiceRunner
+from juneau.worker_protocol.messages import REPORTS
 from tests.services.service_fakes import FakeMaps, FakeStack, subnet, view
 
 
@@ -35,7 +36,9 @@ async def test_the_daemon_knows_a_failure_until_the_service_runs(built_in_id):
 
     handle = Mock(starts=ServiceStarts())
     runner = Mock(host=host, _reported_starts={})
-    runner._tell = lambda report: ProcessHandle._handle(handle, json.loads(json.dumps(report)))
+    runner._tell = lambda report: ProcessHandle._handle(
+        handle, REPORTS.from_json(json.loads(json.dumps(REPORTS.to_json(report))))
+    )
 
     await host.update(cluster)
     ServiceRunner._report_starts(runner)

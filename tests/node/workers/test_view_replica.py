@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 from juneau.model.change_impact import SUBNETS_AT_ONCE
 from juneau.worker.process.view_replica import ViewReplica
+from juneau.worker_protocol.messages import ViewFields
 from tests.node.node_fakes import view_of
 from tests.timing.waiting import until
 
@@ -32,7 +33,7 @@ async def test_a_new_view_first_removes_the_vpcs_that_others_have_replaced():
     host = Mock(view=view, update=AsyncMock(), view_changed=lambda vpcs: ids_seen.append(set(view.vpc_by_id)))
     stacks = Mock(keep=lambda ids: ids_seen.append(set(ids)))
     replica = ViewReplica(host, stacks, reports.append)
-    for change in (("view", {}), ("items", items), ("synced", None)):
+    for change in (("view", ViewFields(view.tenancy)), ("items", items), ("synced",)):
         replica.add(change)
     task = asyncio.create_task(replica.run())
     await until(lambda: reports)

@@ -7,7 +7,7 @@ import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
-from unittest.mock import MagicMock, Mock, call
+from unittest.mock import AsyncMock, MagicMock, Mock, call
 
 import pytest
 
@@ -20,9 +20,10 @@ from juneau.node.node import Node
 from juneau.node.workers import worker_lifecycle
 from juneau.node.workers import workers as workers_module
 from juneau.services.packages import ServicePackage
+from juneau.supervision.config import Profile, Sandbox
 from juneau.supervision.settings import WorkerSettings
+from juneau.supervision.worker_program import sandboxed_workers
 from juneau.worker.process import sandbox
-from juneau.worker_protocol.messages import Profile, Sandbox
 from tests.stand_ins.null_plane import NullPlane
 
 MAC = Mac(bytes(6))
@@ -38,13 +39,15 @@ def namespaces_entered(monkeypatch):
     """Record the namespace of each call to nftables, instead of making the call."""
     entered = []
     monkeypatch.setattr(workers_module, "run_inside", lambda netns, work: entered.append(netns) or True)
-    monkeypatch.setattr(worker_lifecycle.Worker, "start", lambda self, running: None)
+    monkeypatch.setattr(workers_module, "package_socket", MagicMock(accept_launchers=AsyncMock()))
     return entered
 
 
 async def start(workers, netns):
     settings = WorkerSettings(Path("/no/such/place"), netns=netns)
-    await workers.start([ServicePackage("echo", ())], settings, cluster_ips=CLUSTER_IPS)
+    packages = [ServicePackage("echo", ())]
+    await workers.start(packages, settings, cluster_ips=CLUSTER_IPS)
+    return sandboxed_workers(packages, settings)
 
 
 def workers_of(view, maps=None):
@@ -56,9 +59,8 @@ def workers_of(view, maps=None):
 @pytest.mark.parametrize("netns", [LAB, None])
 async def test_a_worker_is_in_the_namespace_that_has_its_rules(namespaces_entered, netns):
     workers = workers_of(ClusterView())
-    await start(workers, netns)
-    [worker] = workers.third_party
-    assert worker._config.sandbox.netns == netns
+    [plan] = await start(workers, netns)
+    assert plan.sandbox.netns == netns
     assert await workers._has_rules()
     await workers.close()
     assert namespaces_entered == [netns] * 3  # to write, check and remove the rules
@@ -86,10 +88,7 @@ async def test_the_node_restores_the_rules_once_they_are_missing(namespaces_ente
     assert len(restored) == (0 if are_there else 1)
 
 
-@pytest.mark.parametrize(
-    ("has_network", "entered", "is_new"), [(True, [call(str(LAB))], False), (False, [], True)]
-)
-def test_the_sandbox_enters_the_given_namespace_or_an_empty_one(monkeypatch, has_network, entered, is_new):
+def test_the_sandbox_enters_the_given_namespace(monkeypatch):
     class Stop(Exception):
         pass
 
@@ -99,9 +98,9 @@ def test_the_sandbox_enters_the_given_namespace_or_an_empty_one(monkeypatch, has
     monkeypatch.setattr(namespaces, "set_netns", set_netns)
     monkeypatch.setattr(namespaces, "unshare", unshare)
     with pytest.raises(Stop):
-        sandbox.enter(Sandbox(1, Path("/no/such/place"), has_network=has_network, netns=LAB), Profile())
-    assert set_netns.call_args_list == entered
-    assert bool(unshare.call_args.args[0] & namespaces.CLONE_NEWNET) == is_new
+        sandbox.enter(Sandbox(1, Path("/no/such/place"), netns=LAB), Profile())
+    assert set_netns.call_args_list == [call(str(LAB))]
+    assert not unshare.call_args.args[0] & namespaces.CLONE_NEWNET
 
 
 @pytest.mark.parametrize("has_pod", [False, True])
@@ -122,6 +121,6 @@ async def test_a_disabled_service_loses_its_address_after_the_grace_or_at_once_t
     view.put(disabled)
     workers.put(disabled, BLUE)
     assert maps.remove_vip.called == has_pod
-    await asyncio.gather(*worker._tasks)
+    await asyncio.gather(*worker._tasks._tasks)
     maps.remove_vip.assert_called_once()
     await workers.close()

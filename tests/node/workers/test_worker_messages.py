@@ -7,51 +7,60 @@ import json
 import socket
 from ipaddress import IPv4Address
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from juneau.model.ids import Mac, Protocol, ServiceSpec, TenantId, Vip, VirtualAddr
 from juneau.node.workers import channel_to_worker as channel_module
 from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
+from juneau.node.workers.service_process_handle import ProcessHandle
+from juneau.supervision import control
 from juneau.worker_protocol import messages
 from tests.node.workers.worker_channels import channels
 from tests.timing.waiting import WAIT_TIMEOUT_S
 
 VIP = Vip(TenantId(7, 9), IPv4Address("10.80.0.20"), Mac("02:00:0a:50:00:14"))
 SPEC = ServiceSpec(1000, VIP.tenant, VirtualAddr(VIP.ip, 7100, Protocol.TCP), VIP.mac)
-FIELDS = ("service", "vpc", "subnet", "ip", "port", "protocol", "mac")
+
+
+def requested(raw):
+    """Return what the daemon takes a report in JSON to request."""
+    process = Mock()
+    ProcessHandle._handle(process, messages.REPORTS.from_json(json.loads(json.dumps(raw))))
+    return process._request.call_args.args[0]
 
 
 def test_addresses_survive_json_but_a_worker_cannot_choose_their_tap():
-    assert messages.vip_from_json(json.loads(json.dumps(messages.vip_to_json(VIP._replace(tap=5))))) == VIP
-    assert (
-        messages.spec_from_json(json.loads(json.dumps(messages.spec_to_json(SPEC._replace(tap=5))))) == SPEC
-    )
-    with pytest.raises(ValueError, match="too many values"):
-        messages.spec_from_json([*messages.spec_to_json(SPEC), 5])
+    assert requested(messages.REPORTS.to_json(("vip", VIP._replace(tap=5), True))) == VIP
+    assert requested(messages.REPORTS.to_json(("port", SPEC._replace(tap=5), True))) == SPEC
 
 
 @pytest.mark.parametrize(
     ("field", "value"),
     [
-        ("service", -1),
-        ("service", 1 << 32),
-        ("vpc", "blue"),
-        ("subnet", None),
-        ("ip", "10.80.0.256"),
-        ("ip", "::1"),
-        ("port", 0),
-        ("port", 0.5),
-        ("port", 1 << 16),
-        ("port", "80"),
-        ("protocol", 47),
-        ("mac", "02:00:0a:50:00"),
+        ("service_id", -1),
+        ("service_id", 1 << 32),
+        ("tenant.vpc_id", "blue"),
+        ("tenant.subnet_id", None),
+        ("addr.ip", "10.80.0.256"),
+        ("addr.ip", "::1"),
+        ("addr.ip", 5),
+        ("addr.port", 0),
+        ("addr.port", 0.5),
+        ("addr.port", 1 << 16),
+        ("addr.port", "80"),
+        ("addr.port", True),
+        ("addr.proto", 47),
+        ("service_mac", "02:00:0a:50:00"),
     ],
 )
 def test_an_invalid_field_of_a_port_is_refused(field: str, value: object):
-    raw = dict(zip(FIELDS, messages.spec_to_json(SPEC), strict=True)) | {field: value}
+    raw = messages.REPORTS.to_json(("port", SPEC, True))
+    outer, _, name = field.rpartition(".")
+    (raw["port"][outer] if outer else raw["port"])[name] = value
     with pytest.raises((ValueError, TypeError)):
-        messages.spec_from_json(list(raw.values()))
+        requested(raw)
 
 
 async def watched(*sent: bytes, is_capturing: bool = True) -> list[tuple[Any, ...]]:
@@ -68,7 +77,7 @@ async def watched(*sent: bytes, is_capturing: bool = True) -> list[tuple[Any, ..
 
 
 def missed(count: int) -> bytes:
-    return messages.packed_json(("missed", 3, count))
+    return messages.packed_report(("missed", 3, count))
 
 
 async def test_a_captured_packet_keeps_its_zero_bytes_and_may_be_a_gso_packet():
@@ -95,7 +104,7 @@ async def test_rows_above_the_quota_of_an_answer_are_dropped(monkeypatch: pytest
         asking = asyncio.create_task(channel.ask("connections"))
         await reader.readexactly(1)
         for rows in ([1, 2], [3, 4], [5, 6], None):
-            writer.write(messages.packed_json(("answer", 1, rows)))
+            writer.write(messages.packed_report(("answer", 1, rows)))
         writer.write_eof()
         await channel.listen()
         assert await asking == [1, 2, 3, 4]
@@ -105,7 +114,8 @@ async def test_a_request_fails_when_the_worker_exits():
     async with channels() as (channel, reader, _):
         asking = asyncio.create_task(channel.ask("connections"))
         await reader.readexactly(1)
-        channel.close()
+        channel.hang_up()
+        await channel.listen()
         with pytest.raises(NoAnswer, match="it has just exited"):
             await asking
 
@@ -116,15 +126,13 @@ async def test_a_worker_that_does_not_read_is_disconnected(
     monkeypatch.setattr(channel_module, "_MOST_UNSENT", 1 << 20)
     async with channels() as (channel, _, _):
         for _ in range(32):
-            channel.write(bytes(1 << 20))
+            channel._write(bytes(1 << 20))
         await asyncio.wait_for(channel.listen(), WAIT_TIMEOUT_S)
-    assert caplog.messages == ["worker test does not read: it is disconnected"]
+    assert caplog.messages == ["worker test is disconnected: it does not read what the daemon sends"]
 
 
-@pytest.mark.parametrize("length", [0, 2, 6])
-def test_a_worker_gives_up_if_the_daemon_exits_while_sending_its_config(length: int):
-    ours, theirs = socket.socketpair()
-    with ours:
-        ours.sendall(messages.packed("orders that are cut")[:length])
+def test_a_process_gives_up_if_its_parent_exits_before_it_has_sent_the_config():
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    ours.close()
     with theirs, pytest.raises(EOFError):
-        messages.read_config(theirs)
+        control.receive_order(theirs)

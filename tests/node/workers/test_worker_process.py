@@ -17,9 +17,9 @@ import pytest
 import uvloop
 
 from juneau.packetplane import PlaneSettings
+from juneau.supervision.config import Sandbox, WorkerConfig
 from juneau.worker.process.process import WorkerProcess
 from juneau.worker.reload import Sources
-from juneau.worker_protocol.messages import Sandbox, WorkerConfig
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
@@ -31,11 +31,13 @@ def test_a_worker_exits_cleanly_after_the_daemon_has_exited(factory: Any) -> Non
         daemon.close()
         _, channel = await asyncio.open_unix_connection(sock=ours)
         config = WorkerConfig(None, Sandbox(0, Path()), PlaneSettings(), {}, (tap.fileno(),))
-        process = WorkerProcess(config, [], channel)
+        process = WorkerProcess(config, [])
+        process.attach(channel)
         with suppress(ConnectionError):
             await channel.wait_closed()  # the first message has failed
         await process.handle(("ask", 1, "status", ()))
         await process.close()
+        await process._send_last_counters()
         assert channel.transport.get_write_buffer_size() == 0
 
     with asyncio.Runner(loop_factory=factory) as runner, socket.socket(socket.AF_UNIX) as tap:

@@ -7,83 +7,53 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
-from itertools import count
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from juneau.node.workers import service_process_handle
-from juneau.node.workers.service_process_handle import Connection, ProcessHandle
-from juneau.supervision import cpu_aware_timeouts, heartbeat
-from juneau.worker_protocol import messages
+from juneau.supervision import cpu_aware_timeouts, heartbeat, supervised_process
+from juneau.supervision.supervised_process import SupervisedProcess
+from juneau.worker_protocol.attachment import ProcessStatus
 from juneau.worker_protocol.worker_metrics import Resource, Usage
+from tests.timing import waiting
 from tests.timing.waiting import WAIT_TIMEOUT_S, wait_until
+
+
+async def silences(pid, until):
+    """Return what `heartbeat.watch` says of a process that sends no heartbeat, until `until` accepts that."""
+    said = []
+    with ExitStack() as pipe:
+        beats, _ = heartbeat.open_pipe(pipe, pipe)
+        watching = asyncio.create_task(
+            heartbeat.watch("a", beats, pid, 600, print, set_silent=lambda *both: said.append(both))
+        )
+        await waiting.until(lambda: until(said))
+        watching.cancel()
+    return said
 
 
 @pytest.fixture
 def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cpu_aware_timeouts, "ANSWER_S", 0.05)
-    monkeypatch.setattr(cpu_aware_timeouts, "_STEP_S", 0.01)
+    monkeypatch.setattr(heartbeat, "BLOCKED_S", 0.05)
+    monkeypatch.setattr(heartbeat, "BEAT_S", 0.01)
 
 
 @pytest.mark.parametrize("blocks", ["import time; time.sleep(600)", "while True: pass"])
 async def test_a_blocked_process_uses_up_its_time(short_steps: None, blocks: str):
-    never = asyncio.get_running_loop().create_future()
     with subprocess.Popen([sys.executable, "-IS", "-c", blocks]) as process:  # noqa: ASYNC220
         try:
-            waiting = cpu_aware_timeouts.why_late(never, process.pid, float("inf"))
-            assert await asyncio.wait_for(waiting, WAIT_TIMEOUT_S) == "its event loop is blocked"
+            assert (await silences(process.pid, lambda said: (True, True) in said))[-1] == (True, True)
         finally:
             process.kill()
 
 
-async def test_a_starved_process_keeps_its_time(short_steps: None, monkeypatch: pytest.MonkeyPatch):
-    answer, looks = asyncio.get_running_loop().create_future(), count()
-
-    def starved(_: int) -> tuple[bool, float]:
-        if next(looks) == 20:
-            answer.set_result(None)
-        return True, 7.0
-
-    monkeypatch.setattr(cpu_aware_timeouts, "_state", starved)
-    assert await cpu_aware_timeouts.why_late(answer, 0, WAIT_TIMEOUT_S) == ""
-
-
-async def test_the_wait_has_a_wall_clock_limit(short_steps: None, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(cpu_aware_timeouts, "_state", lambda _: (True, 7.0))
-    never = asyncio.get_running_loop().create_future()
-    assert await cpu_aware_timeouts.why_late(never, 0, 0.1) == "it has not responded in 0.1 s"
-
-
-async def test_a_process_with_heartbeats_is_not_blocked_while_its_response_is_throttled(
-    monkeypatch: pytest.MonkeyPatch,
+async def test_a_starved_process_is_silent_but_not_blocked(
+    short_steps: None, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(cpu_aware_timeouts, "LONGEST_S", WAIT_TIMEOUT_S)
-    owner, child = Mock(kill_after_s=600.0, profile=messages.Profile("")), Mock(pid=0)
-    # As a long garbage collection in the daemon does. The channel then pauses for 1.9 s.
-    owner.on_progress = lambda _: time.sleep(0.8)
-    with ExitStack() as resources:
-        connection, (channel, beats) = await Connection.open(resources, resources)
-        process = ProcessHandle(owner, child, connection, 0, resources)
-        beating = asyncio.create_task(send_heartbeats(beats))
-        asking = asyncio.create_task(process.channel.ask("status"))
-        for report in (("services", []), ("answer", 1, ["row"]), ("answer", 1, None)):
-            os.write(channel, messages.packed_json(report))
-        try:
-            assert await asking == ["row"]
-        finally:
-            beating.cancel()
-            process.ended.cancel()
-            await asyncio.wait([beating, process.ended])
-
-
-async def send_heartbeats(fd: int):
-    while True:
-        os.write(fd, b"b")
-        await asyncio.sleep(heartbeat.BEAT_S)
+    monkeypatch.setattr(cpu_aware_timeouts, "_state", lambda _: (True, 7.0))
+    assert set(await silences(0, lambda said: len(said) > 20)) == {(True, False)}
 
 
 def test_a_stopped_process_counts_as_starved():
@@ -158,23 +128,23 @@ async def test_task_switches_delay_the_kill_of_a_busy_worker(monkeypatch, beats,
     assert (now, events) == (killed_after_s, ["worker.blocked", "worker.killed"])
 
 
-async def test_the_daemon_notices_a_worker_that_is_too_full_to_report(monkeypatch):
-    monkeypatch.setattr(service_process_handle, "_MEMORY_CHECK_S", 0)
+async def test_the_parent_notices_a_worker_that_is_too_full_to_report(monkeypatch):
+    monkeypatch.setattr(supervised_process, "_MEMORY_CHECK_S", 0)
     with subprocess.Popen(["sleep", "600"]) as child:  # noqa: ASYNC220
         try:
             # Any process has more than this one page.
-            process = Mock(child=child, usage={Resource.MEMORY: Usage(Resource.MEMORY, 0, 4096)})
-            await asyncio.wait_for(ProcessHandle._watch_memory(process), WAIT_TIMEOUT_S)
+            process = Mock(child=child, status=ProcessStatus(usage=(Usage(Resource.MEMORY, 0, 4096),)))
+            await asyncio.wait_for(SupervisedProcess._watch_memory(process), WAIT_TIMEOUT_S)
         finally:
             child.kill()
 
     assert process.exhausted.used >= 4096
-    process.owner.on_progress.assert_called_once_with(process)
+    process.parent.on_change.assert_called_once_with(process)
 
 
 BLOCKING_PROGRAM = """
 import asyncio, os, re, signal, sys, time
-from juneau.node.workers import heartbeat
+from juneau.supervision import heartbeat
 
 signal.alarm(30)
 heartbeat.BLOCKED_S = 0.05
