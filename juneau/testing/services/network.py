@@ -317,7 +317,8 @@ class ServiceNetwork(Network):
         return pod
 
     def delete_pod(self, pod: Host) -> None:
-        """Delete a Pod, which is powered off for good.
+        """Delete a Pod, which is powered off for good. Its connections to services end at once, with
+        ConnectionAbortedError, as on a node.
 
         If its node has no other Pod of that VPC, the services stop there for the VPC, as on a cluster. The
         next such Pod gets new objects and applications.
@@ -377,9 +378,10 @@ class ServiceNetwork(Network):
         return self._randoms[name]
 
     def _retire(self, host: Host) -> None:
-        del self._pods[host]
+        pod = self._pods.pop(host)
         self.identities[host] = None
         self._paths[host.name].alive = False
+        self.nodes[pod.node]._remove_path(pod.vpc, self._paths[host.name])
         self._remove_host(host)
 
     def put(self, *items: Item) -> None:

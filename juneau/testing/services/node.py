@@ -169,6 +169,11 @@ class Node(Host):
             self._stacks[vpc] = _VpcStack(self, vpc)
         return self._stacks[vpc]
 
+    def _remove_path(self, vpc: str, path: PodPath) -> None:
+        """End the connections of a deleted Pod, as a worker does when the Pod's interface is removed."""
+        if self._is_running and vpc in self._stacks:
+            self.boot.run(self._stacks[vpc].remove_path, path)
+
     def _remove(self, item: Item) -> None:
         """Remove an object, such as a VPC or a Pod, from the node's view of the cluster.
 
