@@ -75,6 +75,7 @@ LIMITS: Final = {
     "worker.message": Limit(10, "ms", "reading the most expensive message of a worker"),
     "turn.new_vpc": Limit(100, "ms", "longest event loop iteration for a VPC with 1,000 Subnets"),
     "turn.diagnostics": Limit(20, "ms", "the same for long lists of connections, flows and metrics"),
+    "turn.tasks": Limit(30, "ms", "the same while a worker lists 20,000 tasks for `juneau tasks`"),
     "connections.memory": Limit(8, "MiB", "growth after 2,000 connections in a row"),
     "many_subnets.start": Limit(120, "s", "until all services answer in 1,000 new Subnets"),
     "many_subnets.memory": Limit(200, "KiB", "for each of them, after use"),

@@ -34,6 +34,7 @@ try:
         packetdrill,
         run,
         serve,
+        tasks,
         traffic_commands,
         validate,
         web_status_page,
@@ -54,6 +55,7 @@ class _TopLevel(CommandGroup):
         "Objects of a lab": ("apply", "get", "describe", "wait", "delete", "audit"),
         "Traffic of a lab or node": (
             "services",
+            "tasks",
             "conns",
             "flows",
             "dns",
@@ -87,6 +89,7 @@ serve.register(app)
 fuzz.register(app)
 run.register(app)
 traffic_commands.register(app)
+tasks.register(app)
 web_status_page.register(app)
 capture.register(app)
 doctor.register(app)

@@ -33,7 +33,7 @@ from juneau.base.foreground import run_with
 from juneau.model.cluster import CLUSTER_DOMAIN
 from juneau.model.ids import Protocol
 from juneau.netstack.capture import Capture
-from juneau.serve_local import LocalError, worker
+from juneau.serve_local import LocalError, task_socket, worker
 from juneau.serve_local.relay import LOCALHOST, listen
 from juneau.services import ServiceError
 from juneau.services.limits import GRACE_S, STOP_GRACE_S, TRIAL_S
@@ -64,6 +64,7 @@ def serve(
             except OSError as error:
                 raise LocalError(f"write {capture}: {str(error.strerror).lower()}") from None
             config = config._replace(capture_fd=fd)
+        config = config._replace(tasks_fd=undo.enter_context(task_socket.listening()))
         return asyncio.run(_Supervisor(config, _Listeners(local_ports, undo), command).run())
 
 
@@ -136,7 +137,7 @@ class _Child:
         self._channel, theirs = socket.socketpair()
         self._has: set[Port] = set()
         program = [sys.executable, "-P", "-u", "-m", worker.__name__]
-        fds = [fd for fd in (theirs.fileno(), config.capture_fd) if fd is not None]
+        fds = [fd for fd in (theirs.fileno(), config.capture_fd, config.tasks_fd) if fd is not None]
         # Ctrl-C is for this process. Blocked in the worker, because servers may install a handler for it.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:

@@ -30,6 +30,7 @@ from juneau.worker import members
 from juneau.worker.host import standalone
 from juneau.worker.host.service_manager import ServiceManager
 from juneau.worker.host.vip_table import VipMaps
+from juneau.worker.process import drain_cuts
 from juneau.worker.process.stacks import Stacks
 from juneau.worker.servers.kernel_tls import KernelTls
 from juneau.worker.servers.loop import ServiceLoop
@@ -168,7 +169,8 @@ class LocalNode:
         return [each for _, stack in self.stacks for each in stack.stack.tcp.connections()]
 
     async def close(self) -> None:
-        await self._host.close(has_grace=True)
+        with drain_cuts.counted(self.view, self._registry, self.stacks):
+            await self._host.close(has_grace=True)
         await self._registry.close()
         self.stacks.close()
         self._pods.close()

@@ -29,7 +29,7 @@ from juneau.netstack.aio import monotonic_us
 from juneau.netstack.aio.last_data import wait_for_readers
 from juneau.netstack.capture import Capture
 from juneau.netstack.observer import Observer
-from juneau.serve_local import added_hosts, sandbox_warnings
+from juneau.serve_local import added_hosts, sandbox_warnings, task_socket
 from juneau.serve_local.node import LocalNode, Loop
 from juneau.serve_local.relay import KernelSocket, Relay, listen
 from juneau.serve_local.sandbox_warnings import SandboxWarnings
@@ -42,6 +42,7 @@ from juneau.worker import members, reload
 from juneau.worker.host import life_cycle, standalone
 from juneau.worker.host.programs import StartStopProgram
 from juneau.worker.load import ServiceReference, load_package
+from juneau.worker.process import task_list
 from juneau.worker.servers import own_log, process_exit
 from juneau.worker.servers.process import prepare
 from juneau.worker.servers.task_exits import contain_exits
@@ -87,6 +88,8 @@ class Config(NamedTuple):
     """Pairs of a host name and the address that lookups return for it."""
     trial_s: float = 0
     """How long the service must run without a failure before it gets the ports."""
+    tasks_fd: int | None = None
+    """The descriptor of the listening socket for `juneau tasks`, or None if there is none."""
 
 
 class _Worker(standalone.NoMaps):
@@ -120,6 +123,7 @@ class _Worker(standalone.NoMaps):
         """
         self._transient: set[VirtualAddr] = set()
         self._reported: list[tuple[Protocol, int]] = []
+        self._is_replaced = asyncio.Event()
 
     def run(self) -> None:
         name = self._config.reference.name
@@ -238,6 +242,7 @@ class _Worker(standalone.NoMaps):
                     self._start(node, service),
                     self._watch_sources(),
                     self._follow(relay),
+                    self._answer_tasks(node),
                     self._warnings.watch_loop(),
                 )
         finally:
@@ -280,6 +285,28 @@ class _Worker(standalone.NoMaps):
                 self._tell("outdated")
                 await asyncio.Event().wait()  # the next process watches from here on
 
+    async def _answer_tasks(self, node: LocalNode) -> None:
+        """Answer `juneau tasks` until this process drains. Its successor has the same socket."""
+        if self._config.tasks_fd is not None:
+            with KernelSocket(fileno=self._config.tasks_fd) as listener:
+                listener.set_inheritable(False)
+                listener.setblocking(False)
+                await first_of(self._accept_tasks(listener, node), self._is_replaced.wait())
+        await asyncio.Event().wait()
+
+    async def _accept_tasks(self, listener: socket.socket, node: LocalNode) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                client, _ = await loop.sock_accept(listener)
+                with client:
+                    rows = [row async for row in task_list.groups(node.view)]
+                    answer = json.dumps({"package": self._package.name, "tasks": rows})
+                    async with asyncio.timeout(task_socket.TIMEOUT_S):
+                        await loop.sock_sendall(client, answer.encode())
+            except OSError:  # the client has left, or the service has used up the descriptors
+                await asyncio.sleep(_POLL_S)
+
     async def _follow(self, relay: Relay) -> None:
         while True:
             data, fds = await self._next_message()
@@ -305,6 +332,7 @@ class _Worker(standalone.NoMaps):
 
     async def _drain(self, relay: Relay) -> None:
         node = self._node
+        self._is_replaced.set()
         node.drain_applications()
         node._on_replaced()
         with suppress(TimeoutError):

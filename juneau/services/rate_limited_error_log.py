@@ -41,6 +41,7 @@ class ErrorReporter:
         """`vpc` and `subnet` are their names. Without them, entries have their ids."""
         logger.addFilter(_shorten_traceback)
         self._tenant = f"vpc={vpc or spec.tenant.vpc_id} subnet={subnet or spec.tenant.subnet_id}"
+        self.labels = spec.tenant, name
         self._logger = logger
         self._name = name
         self._spec = spec

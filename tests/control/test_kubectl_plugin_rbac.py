@@ -167,6 +167,7 @@ async def test_a_missing_object_of_the_namespace_is_missing(tenant: User):
         ("trace --from web --to web:80", "list .*subnets.* in the whole cluster"),
         ("dns query web --pod web", "list .*subnets.* in the whole cluster"),
         ("drops", "list .*nodes.* in the whole cluster"),
+        ("tasks", "list .*nodes.* in the whole cluster"),
         ("denials", "list .*nodes.* in the whole cluster"),
         ("sysdump", "list .*pods.* in namespace juneau-system"),
     ],

@@ -26,6 +26,7 @@ COMMANDS = {
     "dns cache": "",
     "trace --from a --to 10.80.0.11": "",
     "flows": "",
+    "tasks": "",
     "conns": "",
     "drops": "",
     "denials": "",

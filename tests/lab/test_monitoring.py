@@ -120,8 +120,8 @@ def promtool(require: Require, *arguments: str, given: str = "") -> None:
 @pytest.mark.usefixtures("scrapes")
 def test_services_are_listed_with_their_load(shared: LabCli, require: Require):
     assert [" ".join(line.split()) for line in shared.ok("services", "dns", "--vpc=blue").splitlines()] == [
-        "SERVICE VPC SUBNET ADDRESS PORTS CONNS REQUESTS FAILURES HTTP 5XX STATE",
-        "dns blue blue-net 10.80.0.2 53/tcp,53/udp 0 8 2 0 0 bound",
+        "SERVICE VPC SUBNET ADDRESS PORTS CONNS ACTIVE OLDEST REQUESTS FAILURES HTTP 5XX STATE",
+        "dns blue blue-net 10.80.0.2 53/tcp,53/udp 0 0 - 8 2 0 0 bound",
     ]
     # Two connections, each with three requests.
     assert shared.ok("services", "shop", "--vpc=blue").split()[-5:] == ["2", "0", "6", "2", "bound"]

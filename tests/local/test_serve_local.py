@@ -6,14 +6,18 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from juneau.cli.main import app
+from juneau.serve_local import task_socket
 from tests.docs.doc_blocks import ROOT
+from tests.timing.waiting import wait_until
 
 SERVE = [sys.executable, "-P", "-m", "juneau.cli.main", "serve"]
 SERVICES = """
@@ -81,6 +85,41 @@ def ask(sock, line=b"\n"):
 
 def run(*args):
     return subprocess.run([*SERVE, "--local", *args], capture_output=True, text=True, timeout=200)
+
+
+@pytest.mark.slow
+def test_juneau_tasks_finds_the_command_also_after_a_reload(tmp_path, monkeypatch):
+    def tasks(*arguments):
+        done = CliRunner().invoke(app, ["tasks", *arguments])
+        assert done.exit_code == 0, done.output
+        return done.output
+
+    with tempfile.TemporaryDirectory() as private:  # `tmp_path` may be too long for a socket
+        monkeypatch.setenv("TMPDIR", private)
+        monkeypatch.setattr(tempfile, "tempdir", private)
+        monkeypatch.delenv("JUNEAU_LAB", raising=False)
+        with serving("--reload") as (process, connect), connect() as old:
+            assert ask(old) == b"one"
+            heading, first_frame, *_ = tasks("app.py").splitlines()
+            assert re.fullmatch(r"1 handler of app in VPC serve, for \d+ s, from default/pod \(1\)", heading)
+            assert first_frame == f"    {tmp_path}/app.py:7 in handle"
+            assert tasks("app.py", "--vpc=other", "-o", "json") == "[]\n"
+
+            (tmp_path / "version.py").write_text("TEXT = b'two'")
+            assert "answers at" in process.stdout.readline()
+            wait_until(lambda: tasks("app.py").startswith("no request"))  # from the new worker
+            assert ask(old) == b"one"
+            old.close()
+        assert list(Path(private).rglob("*.sock")) == []
+
+
+def test_a_directory_that_others_can_use_gets_no_socket_for_tasks(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    (directory := tmp_path / f"juneau-local-{os.geteuid()}").mkdir()
+    directory.chmod(0o777)
+    with task_socket.listening() as fd:
+        assert fd is None
+    assert "other users have access to it" in capsys.readouterr().err
 
 
 @pytest.mark.slow

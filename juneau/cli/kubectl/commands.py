@@ -276,6 +276,18 @@ def services(context: typer.Context, nodes: Nodes = None, output: OutputOption =
 
 
 @app.command()
+def tasks(
+    context: typer.Context,
+    package: Annotated[str, typer.Argument(help="Show only the workers of this package.")] = "",
+    vpc: Annotated[str, typer.Option(help="Show only the tasks of this Vpc.")] = "",
+    nodes: Nodes = None,
+    output: OutputOption = Format.table,
+) -> None:
+    """Show where the requests, handlers and tasks of services wait on each node, the oldest first."""
+    _run_on_nodes(context.obj, nodes, output, "tasks", f"--vpc={vpc}", *([package] if package else []))
+
+
+@app.command()
 def flows(
     context: typer.Context,
     endpoint: Annotated[str, typer.Option(help="Show the flows to this VpcEndpoint.")] = "",

@@ -65,6 +65,27 @@ def context_of(source: object) -> Context | None:
     return context if isinstance(context, Context) else None
 
 
+def unfinished_tasks() -> Iterator[asyncio.Task[Any]]:
+    """Yield the running loop's tasks that are unfinished when their turn comes. The caller may wait between
+    two of them.
+
+    Before Python 3.14, `asyncio.all_tasks` blocks the loop for 10 ms with 20,000 tasks. Copying its weak
+    references takes a small part of that.
+    """
+    loop = asyncio.get_running_loop()
+    references: list[ref[asyncio.Task[Any]]]
+    if sys.version_info >= (3, 14):
+        references = list(map(ref, asyncio.tasks.all_tasks()))
+    else:
+        name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
+        references = list(getattr(asyncio.tasks, name).data)
+
+    for reference in references:
+        task = reference()
+        if task is not None and task.get_loop() is loop and not task.done():
+            yield task
+
+
 def unretrieved_error(task: asyncio.Task[object]) -> BaseException | None:
     """Unlike `task.exception()`, this does not count as a retrieval, so asyncio still reports the error."""
     return task._exception if task._log_traceback else None

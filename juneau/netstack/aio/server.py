@@ -340,14 +340,16 @@ class Server(asyncio.AbstractServer):
         self.close()
         self.reset_clients()
 
-    def reset_clients(self, reason: str | None = None) -> None:
-        """Reset every connection.
+    def reset_clients(self, reason: str | None = None) -> int:
+        """Reset every connection, and return how many of them were not closing already.
 
         With a `reason`, each protocol gets it as a ConnectionAbortedError. Otherwise a stream reads EOF, and
         may take a cut upload for complete.
         """
+        open_count = sum(not transport.is_closing() for transport in self._transports)
         for transport in tuple(self._transports):
             transport.reset(None if reason is None else ConnectionAbortedError(errno.ECONNABORTED, reason))
+        return open_count
 
     def _stop_listening(self) -> None:
         self._serving = False

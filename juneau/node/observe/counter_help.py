@@ -242,6 +242,9 @@ tcp.refused_connections connections reset: the service has too many already
 tcp.refused_per_client connections reset: the service has too many from this Pod already
 client_address_on_node  the service has sent to the node's network at an address that a client has too
 not_a_client           refused: a socket of the service and a Pod that is not its client
+drain.cut_connections  connections reset because their worker was replaced or stopped
+drain.cut_requests     requests to a web application that had not finished at the end of a drain
+drain.cut_handlers     TCP and UDP handlers that had not finished at the end of a drain
 udp.dropped_queue_full drop: too many requests wait for a handler
 udp.handler_errors     handlers that raised an exception; the log has the traceback
 udp.handler_timeouts   handlers cancelled because they took longer than timeout_s

@@ -191,6 +191,8 @@ async def _of_applications(view: ClusterView, counted: NodeCounters) -> AsyncIte
 async def _of_services(rows: list[service_and_failure_stats.Row]) -> AsyncIterator[Family]:
     subnets = Counter[tuple[str, ...]]()
     opened = Counter[tuple[str, ...]]()
+    in_progress = Counter[tuple[str, ...]]()
+    oldest_s: dict[tuple[str, str], float] = {}
     ready: dict[tuple[str, str], int] = {}
     async for row in paced(rows):
         # Adding 0 creates the series too, so that a service always has both.
@@ -199,6 +201,8 @@ async def _of_services(rows: list[service_and_failure_stats.Row]) -> AsyncIterat
 
         place = row["vpc"], row["service"]
         opened[place] += row["connections"]
+        in_progress[place] += row["inProgress"]
+        oldest_s[place] = max(oldest_s.get(place, 0), row["oldestSeconds"])
         if row["error"] or NOT_READY in row:
             ready[place] = 0  # one such Subnet counts for its whole Vpc
         else:
@@ -207,6 +211,9 @@ async def _of_services(rows: list[service_and_failure_stats.Row]) -> AsyncIterat
     yield Family("service_subnets", "Subnets where a service should answer.", ("service", "state"), subnets)
     yield Family("service_ready", "0 if a service has failed or is not ready.", ("vpc", "service"), ready)
     yield Family("service_connections", "Open TCP connections.", ("vpc", "service"), opened)
+    yield Family("service_in_progress", "Running requests and handlers.", ("vpc", "service"), in_progress)
+    meaning = "Age of the oldest running request or handler."
+    yield Family("service_oldest_in_progress_seconds", meaning, ("vpc", "service"), oldest_s)
 
 
 async def written(families: Iterable[Family]) -> bytes:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from juneau.base.time_slices import paced
 from juneau.model.cluster import ClusterView
 from juneau.node.node import Node
-from juneau.node.observe import denials
+from juneau.node.observe import denials, worker_tasks
 from juneau.node.observe.counter_help import PLANE, SERVICE, STACK, explain, meaning
 from juneau.node.observe.daemon_and_worker_counters import NodeCounters, count
 from juneau.node.observe.health import Health
@@ -76,7 +76,9 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
     None, each row's counts of requests and failures are 0.
     """
     rows: dict[tuple[str, str], Row] = {}
-    opened, of_workers = await asyncio.gather(_open_connections(node), node.workers.status())
+    opened, in_progress, of_workers = await asyncio.gather(
+        _open_connections(node), worker_tasks.in_progress(node), node.workers.status()
+    )
     async for found in paced(of_workers):
         if not isinstance(found, dict):
             continue  # a worker runs third-party code, and may send any JSON
@@ -85,6 +87,7 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
         row = rows.get((service, subnet))
         if row is None:
             events = _events(node.view, counted, service, subnet) if counted else {}
+            running, oldest_s = in_progress.get((service, subnet), (0, 0))
             row = {
                 "service": service,
                 "vpc": vpc,
@@ -93,6 +96,8 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
                 "ports": [],
                 "error": "",
                 "connections": opened[service, subnet],
+                "inProgress": running,
+                "oldestSeconds": oldest_s,
                 "requests": requests(service, events),
                 "failures": sum(n for event, n in events.items() if meaning(event, SERVICE).is_failure),
                 "httpRequests": events.get(http_metrics.REQUESTS, 0),

@@ -20,6 +20,7 @@ from typing import Any, Final, cast
 
 from juneau.model.cluster import ClusterView
 from juneau.model.ids import Protocol, ServiceSpec
+from juneau.services.draining import CUT_CONNECTIONS
 from juneau.services.framework import Listener, VirtualService
 from juneau.services.limits import GRACE_S
 from juneau.services.udp_handler_task_queue import begun
@@ -115,7 +116,9 @@ class BindingTable:
         for binding in (*running, *chain.from_iterable(self._draining.values())):
             if binding.name in services and isinstance(binding, ServerBinding):
                 # After an EOF, the service would take a cut upload for complete.
-                binding.server.reset_clients("a new version of the service has taken over")
+                count = binding.server.reset_clients("a new version of the service has taken over")
+                if count:
+                    self._registry.metrics.of(binding.spec.tenant, binding.name)[CUT_CONNECTIONS] += count
 
     def _unbind(self, binding: Binding, end: Coroutine[Any, Any, None]) -> None:
         """Run `end`, the coroutine that shuts `binding` down, in a background task.

@@ -43,6 +43,7 @@ class ScopeBinder:
         self.upstreams = hosted.upstreams
         self.drain_event = host.drain_event
         self.offer_port = host.offer_port
+        self.service_name = hosted.service.name
         self._host = host
         self._hosted = hosted
         self._vpc = ALL_VPCS if vpc is None else vpc.name

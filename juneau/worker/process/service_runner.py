@@ -41,7 +41,7 @@ from juneau.supervision.settings import why_one_worker
 from juneau.worker.host.hosted_service import NotRunning
 from juneau.worker.host.registry import Registry
 from juneau.worker.host.service_manager import ServiceManager
-from juneau.worker.process import connections
+from juneau.worker.process import connections, drain_cuts, task_list
 from juneau.worker.process.draining import wait_until_drained
 from juneau.worker.process.metrics_collector import MetricsCollector
 from juneau.worker.process.stacks import Stacks
@@ -357,7 +357,8 @@ class ServiceRunner:
         released, because the next process takes them over.
         """
         self._maps.is_ending = True
-        await self.host.close(has_grace=True)
+        with drain_cuts.counted(self.view, self.registry, self.stacks):
+            await self.host.close(has_grace=True)
         await self.registry.close()
         await asyncio.sleep(0)  # the stacks send their last RSTs and FINs in this loop iteration
         self.stacks.close()
@@ -439,6 +440,8 @@ class ServiceRunner:
         """Return the handlers of the daemon's diagnostic requests, by request name. Each returns rows."""
         return {
             "status": self.host.report.rows,
+            "tasks": lambda vpc="": task_list.groups(self.view, vpc),
+            "in progress": lambda: task_list.in_progress(self.view),
             "counters": self._counter_rows,
             "metrics": self._collector.rows,
             "captured": self._tell_missed,

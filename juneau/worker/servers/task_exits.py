@@ -1,5 +1,5 @@
 """Keeps SystemExit and KeyboardInterrupt of one task or callback from ending the process, and logs the errors
-of a start's tasks.
+of a start's tasks. Its task factory also notes what `juneau tasks` cannot find out later.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ import asyncio
 import logging
 import weakref
 from collections.abc import Coroutine
+from time import monotonic
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -72,17 +73,24 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
         unwrapped |= _AIOHTTP_TASKS
 
     def factory(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[object]:
+        task: Any
         if type(coro) is CoroutineType:
             if coro.__qualname__ in unwrapped:
-                return asyncio.Task(coro, loop=loop, **options)
+                task = asyncio.Task(coro, loop=loop, **options)
+                task.juneau_created_at = monotonic()
+                return task  # type: ignore[no-any-return]
         elif not asyncio.iscoroutine(coro):
             return asyncio.Task(coro, loop=loop, **options)  # it raises TypeError
 
         wrapper: Any = _contained(_Unstarted((coro,)))
         wrapper.__qualname__ = getattr(coro, "__qualname__", "coroutine")
         task = asyncio.Task(wrapper, loop=loop, **options)
+        task.juneau_created_at = monotonic()
+        parent = asyncio.current_task(loop)
+        if parent is not None:  # it may be a request, whose client is then this task's too
+            task.juneau_parent = weakref.ref(parent)
         watch_if_of_start(task)
-        return task
+        return task  # type: ignore[no-any-return]
 
     loop.set_task_factory(factory)  # type: ignore[arg-type]
 

@@ -20,7 +20,7 @@ STACK_CHOICE = re.compile(r'"(tcp\.drop\.\w+)"')
 PLANE_NAME = re.compile(r'"((?:rx|tx|tap|flows|maps)\.\w+)"')
 OTHER_SERVICES = "|".join(service.name for service in own_services() if service.name not in ("dns", "proxy"))
 SERVICE_NAME = re.compile(
-    rf'"((?:tcp|udp|http\.server|{OTHER_SERVICES})\.\w+|dns(?:\.\w+)*\.[a-z_]+)"'
+    rf'"((?:tcp|udp|drain|http\.server|{OTHER_SERVICES})\.\w+|dns(?:\.\w+)*\.[a-z_]+)"'
     r'|events(?:_of)?\(.*\)\["(\w+)"\]'
 )
 PROXY_NAME = re.compile(r'"(proxy\.[\w.]+)')
