@@ -21,6 +21,7 @@ from tests.lab import rogue_launcher
 from tests.lab.labcli import JUNEAU, NO_DNS_CACHE, TWO_VPCS, LabCli
 from tests.lab.rogue_launcher import Rogue
 from tests.lab.workers_lab import PODS, others_answer, worker
+from tests.node.observe.scraped_metrics import scrape, total
 from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -106,7 +107,7 @@ def answer(lab):
 class Version:
     """A `juneau worker` of an ordinary user."""
 
-    def __init__(self, lab, name, **variables):
+    def __init__(self, lab, name, drain_s=60, **variables):
         folder = lab.folder / name
         folder.mkdir(exist_ok=True)
         folder.chmod(0o777)
@@ -117,7 +118,7 @@ class Version:
             f"--ready-file={self.ready}",
         )
         with self._log.open("w") as log:
-            command = *WITHOUT_PRIVILEGES, *JUNEAU, "worker", *options, "--drain=60"
+            command = *WITHOUT_PRIVILEGES, *JUNEAU, "worker", *options, f"--drain={drain_s}"
             self.process = subprocess.Popen(command, env=lab.env | {"VERSION": name, **variables}, stderr=log)
 
     def log(self):
@@ -170,6 +171,26 @@ def test_versions_of_an_ordinary_user_take_over_outlive_the_daemon_and_drain(sha
                 assert second() == "two False blue1"
 
     wait_until(lambda: answer(lab) == "lab False blue1")  # it has stood by
+
+
+def test_what_a_drain_cuts_is_counted_after_its_worker_has_gone(shared):
+    def cut():
+        metrics = scrape(shared)
+        return [
+            total(metrics, "failures_total", vpc="blue", reason=f"drain.cut_{kind}")
+            for kind in ("connections", "handlers")
+        ]
+
+    before = cut()
+    with Version(shared, "brief", drain_s=1) as brief:
+        brief.wait_ready()
+        with session(shared) as ask:
+            assert ask() == "brief False blue1"
+            brief.process.terminate()
+            assert brief.process.wait(120) == 0
+            assert "ConnectionResetError" in ask()
+    wait_until(lambda: cut() == [count + 1 for count in before])
+    assert "1 connections to services did not end within 1 s" in brief.log()
 
 
 def test_a_version_takes_over_only_if_it_is_ready_in_some_vpc(shared):

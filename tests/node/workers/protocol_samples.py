@@ -99,7 +99,7 @@ COMMANDS = [
     ("serve",),
     ("ping",),
 ]
-REQUESTS = ("status", "counters", "unready", "listeners", "work", "open")
+REQUESTS = ("status", "counters", "unready", "listeners", "work", "open", "tasks", "in progress")
 RARE_REPORTS = [
     ("start", 1000, 3, "no database", [(6, 80)]),
     ("barrier", 13),
