@@ -82,6 +82,7 @@ class ChildProcess:
                 self._arguments,
                 pass_fds=self._fds,
                 env=self._env,
+                stdin=None if self._has_namespace else subprocess.DEVNULL,  # its group cannot read a terminal
                 stdout=self._output[0],
                 stderr=self._output[1],
                 process_group=None if self._has_namespace else 0,

@@ -27,7 +27,7 @@ from juneau.model.addressing import service_mac_at
 from juneau.model.cluster import ClusterView, Subnet
 from juneau.model.ids import ServiceSpec, Vip
 from juneau.node.address_table import AddressTable, AddressTaken, AssignmentError, SubnetAddress
-from juneau.services.framework import FIRST_FOREIGN_ID
+from juneau.services.packages import foreign_service_id
 
 log = logging.getLogger(__name__)
 
@@ -136,8 +136,10 @@ class AddressAssignments:
         assignment = self._assignments.get(key) or self._waiting.get(key)
         if assignment is None or assignment.vip.tenant != requested.tenant:
             raise AssignmentError(f"{requested.addr}: the address is not assigned")
-        if requested.service_id < FIRST_FOREIGN_ID and not self.is_built_in:
-            raise AssignmentError(f"service id {requested.service_id}, allowed {FIRST_FOREIGN_ID} and up")
+        if not self.is_built_in and requested.service_id not in map(foreign_service_id, self.services):
+            raise AssignmentError(
+                f"{requested.addr}: no service of the worker has the id {requested.service_id}"
+            )
         if key in self._assignments:
             self._table.add_port(requested._replace(tap=self._tap))
         replaced = {spec for spec in assignment.specs if spec.addr == requested.addr}

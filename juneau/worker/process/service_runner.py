@@ -222,7 +222,9 @@ class ServiceRunner:
                     self.obey(*control.receive_order(parent))
             except BlockingIOError:
                 pass
-            except EOFError:  # a worker is killed with its parent, and the built-in services go on
+            except EOFError:
+                if self._config.built_in is None:  # only the built-in services can be adopted
+                    self._must_stop.set()
                 asyncio.get_running_loop().remove_reader(parent.fileno())
                 self._parents.remove(parent)
                 parent.close()

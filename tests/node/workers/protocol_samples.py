@@ -99,12 +99,23 @@ COMMANDS = [
     ("serve",),
     ("ping",),
 ]
-REQUESTS = ("status", "counters", "unready", "listeners", "work", "open", "tasks", "in progress")
+REQUESTS = ("status", "counters", "unready", "listeners", "work", "open", "in progress")
+TASKS = {
+    "service": "shop",
+    "vpc": "blue",
+    "kind": "handler",
+    "count": 2,
+    "ageSeconds": 1.5,
+    "clients": [{"pod": "ada/web", "count": 2, "ageSeconds": 1.5}],
+    "stack": [{"file": "shop.py", "line": 7, "function": "Shop.handle_tcp"}],
+}
 RARE_REPORTS = [
     ("start", 1000, 3, "no database", [(6, 80)]),
     ("barrier", 13),
     ("missed", 11, 3),
     ("answer", 99, [{"service": "shop", "subnet_id": 5, "connections": 2}]),
+    ("answer", 98, [{"service": "shop", "subnetId": 5, "count": 2, "ageSeconds": 1.5}]),
+    ("answer", 97, [TASKS]),
 ]
 
 

@@ -19,6 +19,7 @@ from juneau.packetplane import PlaneError
 from juneau.packetplane.bpf import abi
 from juneau.packetplane.maps.map_entries import vip_key
 from juneau.services import VirtualService
+from juneau.services.packages import foreign_service_id
 from juneau.worker.host.desired_bindings import desired_bindings
 
 TAP = 7
@@ -66,8 +67,8 @@ class AssignmentHarness:
         return assignments
 
 
-def port(number: int, ip: IPv4Address = ECHO.ip, service_id: int = 1000) -> ServiceSpec:
-    return ServiceSpec(service_id, ECHO.tenant, VirtualAddr(ip, number, Protocol.TCP), MAC)
+def port(number: int, ip: IPv4Address = ECHO.ip, service: str = "echo") -> ServiceSpec:
+    return ServiceSpec(foreign_service_id(service), ECHO.tenant, VirtualAddr(ip, number, Protocol.TCP), MAC)
 
 
 @pytest.fixture
@@ -93,7 +94,8 @@ def test_a_worker_gets_the_address_of_its_service_and_ports_there(world: Assignm
         ECHO._replace(tenant=TenantId(3, 5)),
         ECHO._replace(tenant=TenantId(2, 6)),
         port(53, CIDR[2]),
-        port(80, service_id=1),
+        port(80)._replace(service_id=1),
+        port(80, service="of-another-package"),
     ],
 )
 def test_a_worker_does_not_get(world: AssignmentHarness, requested: Vip | ServiceSpec) -> None:
@@ -164,7 +166,7 @@ def test_of_two_workers_the_first_by_name_gets_an_address(world: AssignmentHarne
     peers += assignments.values()
     assignments["a"].services, assignments["b"].services = frozenset({"one"}), frozenset({"two"})
     for name in order:
-        for requested in (ECHO, port(ord(name))):
+        for requested in (ECHO, port(ord(name), service=min(assignments[name].services))):
             with suppress(AssignmentError):
                 assignments[name].assign(requested)
     assert world.maps.taps == dict.fromkeys((ECHO.ip, port(ord("a")).addr), ord("a"))

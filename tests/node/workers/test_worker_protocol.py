@@ -7,11 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from juneau.model.cluster import ClusterView
 from juneau.model.ids import ServiceSpec
+from juneau.node.observe import service_and_failure_stats, worker_tasks
 from juneau.node.workers.channel_to_worker import Streams
 from juneau.node.workers.service_process_handle import ProcessHandle
 from juneau.node.workers.throttle import Throttle
-from juneau.worker_protocol import attachment, messages
+from juneau.worker_protocol import attachment, messages, task_rows
 from juneau.worker_protocol.attachment import FROM_LAUNCHER, TO_LAUNCHER, ProcessStatus
 from juneau.worker_protocol.worker_metrics import counters_of
 from tests.node.workers import protocol_samples
@@ -136,6 +138,15 @@ async def test_the_daemon_understands_the_stored_reports(stored, is_from_later_r
     assert process.starts._incomplete == {(1000, 3): "no database"}
     counted = counters_of(rows_of(reports, protocol_samples.REQUESTS.index("counters") + 1))
     assert counted["service", 2, 5, "shop"]["started"] == 1
+
+    async def ask(what):
+        return {"shop": rows_of(reports, {"open": 99, "in progress": 98}[what])}
+
+    view = ClusterView({"blue": protocol_samples.VPC}, {"blue": protocol_samples.SUBNET})
+    node = Mock(view=view, workers=Mock(ask=ask))
+    assert await service_and_failure_stats._open_connections(node) == {("shop", "blue"): 2}
+    assert await worker_tasks.in_progress(node) == {("shop", "blue"): (2, 1.5)}
+    assert has_all_of(task_rows.checked(rows_of(reports, 97)), rows_of(stored["from process"], 97))
 
 
 @with_rig()
