@@ -131,6 +131,9 @@ class Launcher:
                 process.update(has_served=True)
                 if process is self._supervisor.latest:
                     self._supervisor.update(problem="")
+                # Only now, because a new daemon may still fail its checks, and give the node back.
+                if self._processes[process].tap.settings != self._settings:
+                    process.set_outdated(Cause.NODE_CHANGED)
             case "replaced", _:
                 self._on_replaced(process)
             case "detached" | "refused", _, fault:
@@ -149,8 +152,6 @@ class Launcher:
     def _attach_again(self, process: SupervisedProcess) -> None:
         launched = self._processes[process]
         self._daemon.tell(("attach", launched.number, process.status), launched.tap.queues[0])
-        if launched.tap.settings != self._settings:
-            process.set_outdated(Cause.NODE_CHANGED)
 
     def _on_lost(self) -> None:
         self._fail_launch(EOFError())

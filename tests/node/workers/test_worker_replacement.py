@@ -551,6 +551,9 @@ async def test_a_process_is_replaced_with_its_tap_if_the_next_daemon_has_another
     first = await rig.serve_first(BLUE)
     await rig.stop_daemon()
     rig.start_daemon(SETTINGS._replace(mtu=1390))
+    await asyncio.sleep(5)
+    assert len(rig.processes) == 1  # that daemon may yet give the node back
+
     rig.begin_serving()
     await asyncio.sleep(1)
     assert rig.serving is first
