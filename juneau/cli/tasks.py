@@ -45,7 +45,8 @@ def tasks(
     if output is Format.json:
         emit_json(rows)
     else:
-        print("\n\n".join(map(_describe, rows)) or "no request, handler or task of a service is running")
+        nothing = f"no request, handler or task of a service is running{vpc and f' in VPC {vpc}'}"
+        print("\n\n".join(map(_describe, rows)) or nothing)
 
     silent = [row for row in found if isinstance(row, dict) and "error" in row]
     if silent:

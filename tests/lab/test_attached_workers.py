@@ -132,7 +132,7 @@ class Version:
         return self
 
     def __exit__(self, *_):
-        self.process.send_signal(signal.SIGINT)
+        self.process.send_signal(signal.SIGHUP)
         assert self.process.wait(60) == 0, self.log()
         assert "Traceback" not in self.log()
 
@@ -173,6 +173,37 @@ def test_versions_of_an_ordinary_user_take_over_outlive_the_daemon_and_drain(sha
     wait_until(lambda: answer(lab) == "lab False blue1")  # it has stood by
 
 
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+def test_a_version_that_is_stopped_first_gives_its_addresses_back(shared, number):
+    with Version(shared, f"stopped{number}") as version:
+        version.wait_ready()
+        assert "it has the addresses of its services" in version.log()
+        with session(shared) as ask:  # it delays the exit
+            assert ask() == f"stopped{number} False blue1"
+            pid = worker(shared, "shop.py")["pid"]
+            version.process.send_signal(number)
+            wait_until(lambda: worker(shared, "shop.py")["pid"] != pid)
+            assert answer(shared) == "lab False blue1"
+            if number == signal.SIGINT:
+                assert ask() == f"stopped{number} False blue1"
+        assert version.process.wait(120) == 0
+
+
+def test_a_worker_of_an_unknown_package_says_what_to_check(shared):
+    source = shared.write(SHOP, "code/other.py")
+    with shared.start(
+        "worker", f"--service={source}:Shop", f"--sockets={shared.state.path}/workers"
+    ) as other:
+        line = other.stderr.readline()
+        other.terminate()
+    assert "other/worker.sock: No such file or directory (check --sockets, and that the daemon" in line
+    assert other.returncode == 0
+
+
+def test_the_tasks_of_an_unknown_vpc_are_refused(shared):
+    assert "there is no VPC bleu (VPCs: blue, default, green)" in shared.run("tasks", "--vpc=bleu").stderr
+
+
 def test_what_a_drain_cuts_is_counted_after_its_worker_has_gone(shared):
     def cut():
         metrics = scrape(shared)
@@ -197,6 +228,7 @@ def test_a_version_takes_over_only_if_it_is_ready_in_some_vpc(shared):
     with Version(shared, "unready", NOT_READY_IN="blue green default") as unready:
         wait_until(lambda: "service shop is not ready: the password is wrong (the previous" in shared.log())
         assert (answer(shared), unready.ready.exists()) == ("lab False blue1", False)
+        assert "its new version waits: service shop is not ready" in worker(shared, "shop.py")["problem"]
 
     with Version(shared, "partly", NOT_READY_IN="blue") as partly:
         partly.wait_ready()

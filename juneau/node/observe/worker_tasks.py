@@ -20,8 +20,11 @@ async def answer(node: Node, package: str = "", vpc: str = "") -> list[Row]:
     """Return the rows of `juneau tasks`, of all packages or of one. A worker that does not respond gets a row
     with only "package" and "error".
 
-    Raise QuestionError if the node has no such package.
+    Raise QuestionError if the node has no such package, or a lab no such VPC.
     """
+    if vpc and vpc not in node.view.vpcs and not node.view.only_used:  # a cluster's node may not know it
+        raise QuestionError(f"there is no VPC {vpc} (VPCs: {', '.join(sorted(node.view.vpcs)):.500})")
+
     built_in = node.workers.built_in
     workers = [*node.workers.third_party, *([built_in] if built_in else [])]
     packages = {worker: re.sub(r"#\d+$", "", worker.name) for worker in workers}  # see `Shard.worker_name`

@@ -80,6 +80,13 @@ class WorkerDiagnostics:
         return self._processes.parent.problem or self._replacement.regression(latest) or starting
 
     @property
+    def new_version_problem(self) -> str:
+        """Why the newest process does not serve, or "" if it does, or nothing has failed so far."""
+        latest = self._processes.latest
+        regression = "" if self._processes.serving in (None, latest) else self._replacement.regression(latest)
+        return self._processes.parent.problem or (regression and f"its new version waits: {regression}")
+
+    @property
     def unfinished_start(self) -> str:
         """Which services are loaded, but have neither started nor failed, or "" if there are none."""
         process = self._shown

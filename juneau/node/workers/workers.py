@@ -524,7 +524,12 @@ class Workers:
     def rows(self) -> list[dict[str, Any]]:
         """Return a row of `juneau lab status` for each worker of third-party services."""
         return [
-            {"name": worker.name, "pid": worker.pid, "problem": worker.problem, "events": worker.counters}
+            {
+                "name": worker.name,
+                "pid": worker.pid,
+                "problem": worker.diagnostics.new_version_problem,
+                "events": worker.counters,
+            }
             for worker in self._workers
             if worker is not self.built_in
         ]

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import logging
 import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from juneau.linux import unix_sockets
+from juneau.supervision.worker_program import WorkerPlan
 from juneau.worker_protocol import attachment
 from juneau.worker_protocol.attachment import (
     FROM_LAUNCHER,
@@ -27,22 +28,28 @@ log = logging.getLogger(__name__)
 
 _RETRY_S: Final = 0.05
 _RETRY_REFUSED_S: Final = 1.0
-_QUIET_S: Final = 10.0
+_QUIET_S: Final = 1.0
 """For so long, a socket that cannot be reached is not logged, because the daemon may just be starting."""
+_QUIET_IN_LAB_S: Final = 60.0
+"""A lab starts its workers before its daemon, which may have to compile its BPF programs."""
+_ADVICE: Final = {
+    errno.ENOENT: " (check --sockets, and that the daemon has a package of that name)",
+    errno.EACCES: " (only root can enter the daemon's directory, so mount the package's subdirectory elsewhere)",
+}
 
 
 class DaemonLink:
     def __init__(
         self,
-        worker: str,
-        path: Path,
+        plan: WorkerPlan,
         hello: Hello,
         handle: Callable[[ToLauncher, list[int]], None],
         on_lost: Callable[[], None],
     ) -> None:
         """`handle` gets each message, beginning with "welcome", and owns the descriptors that it brings."""
-        self._worker = worker
-        self._path = path
+        self._worker = plan.name
+        self._path = plan.socket
+        self._quiet_s = _QUIET_S if plan.sandbox is None else _QUIET_IN_LAB_S
         self._hello = hello
         self._handle = handle
         self._on_lost = on_lost
@@ -86,8 +93,9 @@ class DaemonLink:
             try:
                 return unix_sockets.connect(self._path)
             except OSError as error:
-                if time.monotonic() - began > _QUIET_S:
-                    self._log(f"waiting for a node daemon at {self._path}: {error.strerror}")
+                if time.monotonic() - began > self._quiet_s:
+                    advice = _ADVICE.get(error.errno or 0, "")
+                    self._log(f"waiting for a node daemon at {self._path}: {error.strerror}{advice}")
             await asyncio.sleep(_RETRY_S)
 
     async def _listen(self, link: socket.socket) -> None:

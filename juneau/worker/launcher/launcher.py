@@ -65,7 +65,7 @@ class Launcher:
     def __init__(self, plan: WorkerPlan, hello: Hello, drain_s: float) -> None:
         self._plan = plan
         self._drain_s = drain_s
-        self._daemon = DaemonLink(plan.name, plan.socket, hello, self._handle, self._on_lost)
+        self._daemon = DaemonLink(plan, hello, self._handle, self._on_lost)
         self._settings: NodeSettings | None = None
         """Those of the latest daemon."""
         self._changes = Changes()
@@ -126,6 +126,8 @@ class Launcher:
             case "attached", _, _:
                 process.send(("attach",), fds[:1])
             case "serving", _:
+                if self._plan.sandbox is None and not process.is_serving:  # otherwise its log is the daemon's
+                    log.info("worker %s: it has the addresses of its services", self._plan.name)
                 process.is_serving = self._has_served = True
                 self._processes[process].replaced_at = None
                 process.update(has_served=True)
@@ -286,7 +288,11 @@ class Launcher:
         process.is_serving = False
         launched.replaced_at = time.monotonic()
         process.send(("replaced",))
-        if process is not self._supervisor.latest and not launched.is_retiring:
+        if launched.is_retiring:
+            return
+        if process is self._supervisor.latest:
+            log.info("worker %s: another version has taken over, and this one stands by", self._plan.name)
+        else:
             self._tasks.start(self._retire(process, max(self._drain_s, DRAIN_S)))
 
     async def drain(self) -> None:
@@ -322,6 +328,8 @@ class Launcher:
         await self._launching.cancel()
         if any(each.is_retiring and each.replaced_at for each in self._processes.values()):
             log.warning("worker %s: its drain ends early, because it is told to stop", self._plan.name)
+        for process in list(self._processes):
+            process.update(is_leaving=True)  # a version that stands by then takes over at once
         await asyncio.gather(*(process.stop() for process in list(self._processes)))
         self._close_spare_tap()
         await self._tasks.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import time
 
@@ -14,12 +15,14 @@ from juneau.supervision.worker_program import REPLACED, ProgramPlan
 from juneau.worker.launcher.launcher import Launcher
 from juneau.worker_protocol.attachment import Hello
 
+log = logging.getLogger(__name__)
+
 _FILES = 2**16
 """Each process has a TAP with 32 queues, which its launcher keeps open."""
 
 
 def run(plan: ProgramPlan) -> None:
-    """Serve until SIGTERM and the drain that follows. SIGINT, SIGHUP and a second SIGTERM stop at once."""
+    """Serve until SIGTERM or SIGINT, and the drain that follows. A second signal, or SIGHUP, stops at once."""
     if plan.parent:
         exit_with(plan.parent)
     log_levels.configure()
@@ -39,6 +42,7 @@ async def _serve(plan: ProgramPlan) -> None:
     async def drain() -> None:
         await must_drain.wait()
         if plan.drain_s:
+            log.info("exiting after a drain of up to %g s, or at a second signal", plan.drain_s)
             await asyncio.gather(*(launcher.drain() for launcher in launchers))
 
     async def report_readiness() -> None:
@@ -51,8 +55,8 @@ async def _serve(plan: ProgramPlan) -> None:
         await asyncio.Future()
 
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, lambda: (must_stop if must_drain.is_set() else must_drain).set())
-    loop.add_signal_handler(signal.SIGINT, must_stop.set)
+    for number in signal.SIGTERM, signal.SIGINT:
+        loop.add_signal_handler(number, lambda: (must_stop if must_drain.is_set() else must_drain).set())
     loop.add_signal_handler(signal.SIGHUP, must_stop.set)
     loop.add_signal_handler(REPLACED, on_replaced)
 

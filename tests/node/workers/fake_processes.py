@@ -4,6 +4,8 @@ Their messages are JSON as usual, but travel through queues in place of a Unix s
 """
 
 import asyncio
+import functools
+import inspect
 import json
 import time
 from contextlib import ExitStack
@@ -24,12 +26,14 @@ from juneau.services import secret_files
 from juneau.services.packages import ServicePackage, foreign_service_id
 from juneau.supervision.supervised_process import SupervisedProcess
 from juneau.supervision.worker_program import WorkerPlan
+from juneau.testing.network import Network
 from juneau.worker.launcher.launcher import Launcher
 from juneau.worker_protocol import attachment
 from juneau.worker_protocol.attachment import Hello, NodeSettings
 from juneau.worker_protocol.shard import Shard
 
 SERVICE_ID = foreign_service_id("shop")
+BLUE, GREEN = 2, 3
 SETTINGS = NodeSettings(1450, offload=True)
 
 
@@ -284,3 +288,24 @@ class Rig:
         for launcher in self.launchers:
             await launcher.stop()
         await self.worker.stop()
+
+
+def with_rig(**options):
+    """Run an async test in virtual time. Its first argument is a `Rig` with these options."""
+
+    def decorate(test):
+        @functools.wraps(test)
+        def run(monkeypatch, **arguments):
+            async def main():
+                rig = Rig(monkeypatch, **options)
+                await test(rig, **arguments)
+                await rig.close()
+
+            with Network() as net:
+                net.run(main(), timeout=600)
+
+        rig, *others = inspect.signature(test).parameters.values()
+        run.__signature__ = inspect.Signature([rig.replace(name="monkeypatch"), *others])
+        return run
+
+    return decorate

@@ -17,8 +17,7 @@ from juneau.worker_protocol import attachment, messages, task_rows
 from juneau.worker_protocol.attachment import FROM_LAUNCHER, TO_LAUNCHER, ProcessStatus
 from juneau.worker_protocol.worker_metrics import counters_of
 from tests.node.workers import protocol_samples
-from tests.node.workers.fake_processes import FakeLink
-from tests.node.workers.test_worker_replacement import BLUE, with_rig
+from tests.node.workers.fake_processes import BLUE, FakeLink, with_rig
 
 STORED = Path(__file__).parents[2] / "promises/stored"
 UNKNOWN = {"type": "of a later release", "field": [1]}

@@ -1,8 +1,6 @@
 """When a new process of a worker is started, and when it replaces the one that serves."""
 
 import asyncio
-import functools
-import inspect
 import logging
 import signal
 from unittest.mock import Mock
@@ -12,34 +10,11 @@ import pytest
 from juneau.node.address_table import AssignmentError
 from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.services.secret_files import NO_KEYS
-from juneau.testing.network import Network
 from juneau.worker_protocol.attachment import ProcessStatus
 from juneau.worker_protocol.worker_metrics import Resource, Usage, counter_row
-from tests.node.workers.fake_processes import SETTINGS, Rig, port_in
+from tests.node.workers.fake_processes import BLUE, GREEN, SETTINGS, port_in, with_rig
 
-BLUE, GREEN = 2, 3
 PLANE = "plane", 0, 0, ""
-
-
-def with_rig(**options):
-    """Run an async test in virtual time. Its first argument is a `Rig` with these options."""
-
-    def decorate(test):
-        @functools.wraps(test)
-        def run(monkeypatch, **arguments):
-            async def main():
-                rig = Rig(monkeypatch, **options)
-                await test(rig, **arguments)
-                await rig.close()
-
-            with Network() as net:
-                net.run(main(), timeout=600)
-
-        rig, *others = inspect.signature(test).parameters.values()
-        run.__signature__ = inspect.Signature([rig.replace(name="monkeypatch"), *others])
-        return run
-
-    return decorate
 
 
 async def reload(rig, old):
