@@ -55,6 +55,7 @@ services take over without them. Until then, new DNS names do not resolve.
 A worker's time on the run queue does not count, so on a busy node the wait may last up to 30 s.
 """
 _LAUNCH_S: Final = 10.0
+"""How many seconds a takeover waits before that, for `juneau worker` to launch their processes."""
 _FIRST_START_S: Final = 30.0
 """The most seconds that a new Pod waits for the built-in services of a daemon that has just started."""
 _NEEDED_FOR_TAKEOVER: Final = (Check.FIREWALL, Check.WORKERS)

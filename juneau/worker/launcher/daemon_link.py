@@ -34,7 +34,7 @@ _QUIET_IN_LAB_S: Final = 60.0
 """A lab starts its workers before its daemon, which may have to compile its BPF programs."""
 _ADVICE: Final = {
     errno.ENOENT: " (check --sockets, and that the daemon has a package of that name)",
-    errno.EACCES: " (only root can enter the daemon's directory, so mount the package's subdirectory elsewhere)",
+    errno.EACCES: " (only root can enter that directory, so mount the package's subdirectory elsewhere)",
 }
 
 

@@ -22,7 +22,7 @@ _FILES = 2**16
 
 
 def run(plan: ProgramPlan) -> None:
-    """Serve until SIGTERM or SIGINT, and the drain that follows. A second signal, or SIGHUP, stops at once."""
+    """Serve until SIGTERM or SIGINT, and then drain. A second signal, or SIGHUP, stops at once."""
     if plan.parent:
         exit_with(plan.parent)
     log_levels.configure()
