@@ -647,12 +647,10 @@ def test_the_address_leads_into_no_subnet(nodes):
 
 def test_the_earlier_release_can_rewrite_the_table(nodes, tmp_path):
     check_out(tmp_path / "earlier")
-    write = (
-        "from juneau.node.networking import egress_address_rules as rules;"
-        f"rules.write({{'{BLUE}': '169.254.77.200'}})"
-    )
     nodes.add_namespace("rollback")
-    for checkout in (ROOT, tmp_path / "earlier"):
+    for checkout, package in (ROOT, "networking"), (tmp_path / "earlier", "linux"):
+        write = f"from juneau.node.{package} import egress_address_rules as rules;"
+        write += f"rules.write({{'{BLUE}': '169.254.77.200'}})"
         nodes.shell("rollback", f'cd {checkout}; {sys.executable} -c "{write}"')
     assert f"snat to {BLUE}" in nodes.shell("rollback", "nft list table ip juneau_egress")
 
