@@ -48,6 +48,7 @@ class NodeSettings(NamedTuple):
     mtu: int
     offload: bool
     busy_poll_us: int = 100
+    slow_send_us: int = 200
     link_local: Mapping[str, IPv4Address] = MappingProxyType({})
     """The link-local address that the operator allows a service, by its name."""
 

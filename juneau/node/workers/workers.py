@@ -169,7 +169,9 @@ class Workers:
         self, package: ServicePackage, path: Path, settings: WorkerSettings, exports_metrics: bool
     ) -> None:
         plane = self._plane.settings
-        of_node = NodeSettings(plane.mtu, plane.offload, plane.busy_poll_us, dict(settings.options.addresses))
+        of_node = NodeSettings(
+            plane.mtu, plane.offload, plane.busy_poll_us, plane.slow_send_us, dict(settings.options.addresses)
+        )
         workers = [
             AttachedWorker(package, shard, self._context, of_node, exports_metrics=exports_metrics)
             for shard in settings.options.shards_of(package)

@@ -230,7 +230,10 @@ class Launcher:
             # The egress rules recognise a worker in a sandbox by its uid.
             plan.sandbox and plan.sandbox._replace(uid=uid_of(tap.info.ifindex)),
             PlaneSettings(
-                mtu=tap.settings.mtu, offload=tap.settings.offload, busy_poll_us=tap.settings.busy_poll_us
+                mtu=tap.settings.mtu,
+                offload=tap.settings.offload,
+                busy_poll_us=tap.settings.busy_poll_us,
+                slow_send_us=tap.settings.slow_send_us,
             ),
             asdict(tap.info.link),
             tuple(tap.queues),

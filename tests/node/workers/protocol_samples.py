@@ -69,7 +69,7 @@ LAUNCHER = [
     ("from launcher", ("hello", PROTOCOL, Hello("shop-x7k2p", 1234.5, Shard(1, 2)))),
     (
         "to launcher",
-        ("welcome", PROTOCOL, NodeSettings(1450, True, 100, {"shop": IPv4Address("169.254.170.2")})),
+        ("welcome", PROTOCOL, NodeSettings(1450, True, 100, 200, {"shop": IPv4Address("169.254.170.2")})),
     ),
     ("from launcher", ("status", LauncherStatus("a problem", "a failed start", "a failed reload"))),
     ("from launcher", ("attach", 1, ProcessStatus())),
