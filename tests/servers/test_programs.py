@@ -210,9 +210,7 @@ def test_a_package_of_the_working_directory(name, tmp_path):
         name, "--exec", "curl -s 127.0.0.1:$JUNEAU_PORT", cwd=HERE / "layout", XDG_STATE_HOME=str(tmp_path)
     )
     assert (done.returncode, done.stdout) == (0, '"found"')
-    assert [path for path in tmp_path.rglob("*") if not any(path.iterdir())] == [
-        tmp_path / "juneau/serve_local"
-    ]
+    assert [path for path in tmp_path.rglob("*") if not any(path.iterdir())] == [tmp_path / "juneau/local"]
 
 
 @pytest.mark.parametrize(

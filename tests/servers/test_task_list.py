@@ -21,6 +21,7 @@ from juneau.worker.servers import server_shutdown, sites
 from juneau.worker.servers.process import prepare
 from juneau.worker.servers.task_exits import contain_exits
 from juneau.worker.servers.uvicorn_internals import server as uvicorn_server
+from juneau.worker_protocol.worker_metrics import counters_of
 from tests.harness.measurements import effort, measure
 from tests.servers import hanging_services as hanging
 from tests.servers.hanging_services import KINDS, PAYLOAD, PORT, REQUEST, rows_at_marked_line
@@ -182,10 +183,14 @@ def test_a_thread_without_a_known_task_has_a_row_of_its_own(run):
 def test_an_idle_service_lists_only_its_own_tasks(run):
     class Refreshing(hanging.Asgi):
         async def serve(self, vpc):
+            serving.add(vpc.name)
             await hanging.for_ever()
+
+    serving = set()
 
     async def main():
         async with served(Refreshing()) as clients:
+            await until(lambda: "blue" in serving)
             [row] = await clients.rows("blue")
             assert (row["kind"], row["clients"]) == ("task", [])
             assert [frame["function"].split(".")[-1] for frame in row["stack"]] == [
@@ -229,7 +234,7 @@ def test_the_final_counters_of_a_worker_have_the_cuts_of_each_subnet(run):
             runner = Mock(view=node.view, host=node._host, registry=node._registry, stacks=node.stacks)
             runner._counters = {}
             await ServiceRunner.close(runner)
-            return {row[:4]: row[4] for row in ServiceRunner._counter_rows(runner)}
+            return counters_of(list(ServiceRunner._counter_rows(runner)))
 
     events = run(main())["service", *GREEN, "lock"]
     assert (events["tcp.accepted"], events["drain.cut_connections"], events["drain.cut_handlers"]) == (

@@ -7,4 +7,5 @@ from juneau.supervision.worker_program import ProgramPlan
 from juneau.worker.launcher.program import run
 from juneau.worker_protocol import codec
 
-run(codec.from_json(ProgramPlan, json.loads(sys.argv[1])))
+if __name__ == "__main__":
+    run(codec.from_json(ProgramPlan, json.loads(sys.argv[1])))

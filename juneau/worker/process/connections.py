@@ -5,6 +5,7 @@ There may be tens of thousands. The rows are made a few at a time, so that packe
 
 from __future__ import annotations
 
+import typing
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import fields
@@ -20,8 +21,8 @@ from juneau.netstack.types import Endpoint
 
 if TYPE_CHECKING:
     from juneau.netstack.tcp import TcpLayer
-    from juneau.worker.host.registry import Binding
-    from juneau.worker.process.service_runner import ServiceRunner
+    from juneau.worker.host.registry import Binding, Registry
+    from juneau.worker.process.stacks import Stacks
 
 Row: TypeAlias = dict[str, Any]
 _T = TypeVar("_T")
@@ -35,7 +36,17 @@ sizes, which are columns of the row itself.
 """
 
 
-async def established(runner: ServiceRunner) -> AsyncIterator[Row]:
+class Runner(typing.Protocol):
+    """What this module needs of a `ServiceRunner`."""
+
+    stacks: Stacks
+    registry: Registry
+
+    @property
+    def view(self) -> ClusterView: ...
+
+
+async def established(runner: Runner) -> AsyncIterator[Row]:
     """Yield a row for each connection whose handshake is complete, except those in TIME-WAIT."""
     rows = await _Rows.of(runner)
     async for vpc_id, conn in paced(_each(runner, lambda tcp: tcp.connections())):
@@ -46,7 +57,7 @@ async def established(runner: ServiceRunner) -> AsyncIterator[Row]:
         yield row | {"info": {name: getattr(info, name) for name in _INFO}}
 
 
-async def open_counts(runner: ServiceRunner) -> AsyncIterator[Row]:
+async def open_counts(runner: Runner) -> AsyncIterator[Row]:
     """Yield the service's name, the Subnet's id and the number of open TCP connections, for each listener of
     this process that has some.
     """
@@ -61,7 +72,7 @@ async def open_counts(runner: ServiceRunner) -> AsyncIterator[Row]:
             yield {"service": binding.name, "subnet_id": subnet_id, "connections": count}
 
 
-async def _tcp_bindings(runner: ServiceRunner) -> AsyncIterator[tuple[tuple[int, int, int], Binding]]:
+async def _tcp_bindings(runner: Runner) -> AsyncIterator[tuple[tuple[int, int, int], Binding]]:
     """Yield `((VPC id, IPv4 address as an integer, port), binding)` for each TCP binding of a service."""
     async for binding in paced(runner.registry.bindings()):
         tenant = binding.spec.tenant
@@ -70,7 +81,7 @@ async def _tcp_bindings(runner: ServiceRunner) -> AsyncIterator[tuple[tuple[int,
             yield (tenant.vpc_id, int(addr.ip), addr.port), binding
 
 
-async def listeners(runner: ServiceRunner) -> AsyncIterator[Row]:
+async def listeners(runner: Runner) -> AsyncIterator[Row]:
     """Yield a row for each TCP listener.
 
     `recv_queue` counts the connections that the service has not accepted yet, and `send_queue` is their
@@ -82,14 +93,14 @@ async def listeners(runner: ServiceRunner) -> AsyncIterator[Row]:
         yield rows.row(vpc_id, "LISTEN", listener.local) | queues
 
 
-async def remnants(runner: ServiceRunner) -> AsyncIterator[Row]:
+async def remnants(runner: Runner) -> AsyncIterator[Row]:
     """Yield a row for each half-open connection and each one in TIME-WAIT. No service holds these."""
     rows = await _Rows.of(runner)
     async for vpc_id, remnant in paced(_each(runner, _remnants)):
         yield rows.row(vpc_id, *remnant) | {"recv_queue": 0, "send_queue": 0}
 
 
-def _each(runner: ServiceRunner, find: Callable[[TcpLayer], Iterable[_T]]) -> Iterator[tuple[int, _T]]:
+def _each(runner: Runner, find: Callable[[TcpLayer], Iterable[_T]]) -> Iterator[tuple[int, _T]]:
     """Call `find` with each VPC's TCP layer, and yield the VPC's id with each item of the result. `find` must
     copy what it iterates over, because the stacks change meanwhile.
     """
@@ -116,7 +127,7 @@ class _Rows:
         self._services: dict[tuple[int, int, int], str] = {}
 
     @classmethod
-    async def of(cls, runner: ServiceRunner) -> Self:
+    async def of(cls, runner: Runner) -> Self:
         rows = cls(runner.view)
         rows._services = {place: binding.name async for place, binding in _tcp_bindings(runner)}
         return rows
