@@ -27,7 +27,19 @@ def check_out(source: Path) -> str:
     archive = subprocess.run(["git", "archive", EARLIER], cwd=ROOT, stdout=subprocess.PIPE, check=False)
     assert archive.returncode == 0, "this clone lacks an earlier commit (try: git fetch --unshallow)"
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
+    _declare_services(source)
     return EARLIER
+
+
+def _declare_services(source: Path) -> None:
+    """Write the metadata of an editable install. Without it, a daemon that runs from `source` finds the entry
+    points of today's built-in services, whose modules it may lack.
+    """
+    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+    points = "".join(f"{name} = {to}\n" for name, to in project["entry-points"]["juneau.services"].items())
+    (info := source / "juneau.egg-info").mkdir()
+    (info / "PKG-INFO").write_text("Name: juneau\n")
+    (info / "entry_points.txt").write_text(f"[juneau.services]\n{points}")
 
 
 def wait_for_new_controllers(cluster: Client) -> None:
