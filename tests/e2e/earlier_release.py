@@ -38,7 +38,7 @@ def _declare_services(source: Path) -> None:
     project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
     points = "".join(f"{name} = {to}\n" for name, to in project["entry-points"]["juneau.services"].items())
     (info := source / "juneau.egg-info").mkdir()
-    (info / "PKG-INFO").write_text("Name: juneau\n")
+    (info / "PKG-INFO").write_text(f"Name: {project['name']}\n")
     (info / "entry_points.txt").write_text(f"[juneau.services]\n{points}")
 
 
