@@ -67,6 +67,8 @@ def install_earlier(cluster, earlier_image, image, untouched, tmp_path, tmp_path
     cluster.kubectl("delete", "namespaces", "--ignore-not-found", "ada", "bob", "juneau-tenants")
     follow(cluster, "remove")
     follow(cluster, "purge")
+    for node in cluster.nodes:  # 0.13.0 cannot remove this; see "What a removal leaves" in the manual
+        node.run("sh", "-c", "cd /run; rm -rf juneau/workers; test ! -e juneau || rmdir juneau")
     wait_until_gone(lambda: node_state.read(cluster) ^ untouched)
 
 
