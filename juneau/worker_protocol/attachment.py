@@ -162,6 +162,15 @@ def send(link: socket.socket, message: dict[str, Any], fds: Sequence[int] = ()) 
     socket.send_fds(link, [json.dumps(message).encode()], fds)
 
 
+def send_or_hang_up(link: socket.socket, message: dict[str, Any], fds: Sequence[int] = ()) -> None:
+    """Hang up if the message cannot be sent. The launcher then attaches anew, so no side misses a message."""
+    try:
+        send(link, message, fds)
+    except OSError:
+        with suppress(OSError):
+            link.shutdown(socket.SHUT_RDWR)
+
+
 async def receive(link: socket.socket, most_fds: int = _MOST_FDS) -> tuple[bytes, list[int]]:
     """Return the next message, still packed, and the descriptors that came with it, which the caller must
     close. Raises EOFError if the other side has hung up.

@@ -21,7 +21,7 @@ import time
 from contextlib import ExitStack, suppress
 from functools import partial
 from math import isfinite
-from typing import Final
+from typing import Final, Literal
 
 from juneau.base.rate_limit import RateLimit
 from juneau.linux import unix_sockets
@@ -78,12 +78,7 @@ class _Launcher:
         self.regression = ""
 
     def tell(self, message: ToLauncher, *fds: int) -> None:
-        """Send a message. Hang up if that fails, because the launcher then attaches anew."""
-        try:
-            attachment.send(self.link, TO_LAUNCHER.to_json(message), fds)
-        except OSError:
-            with suppress(OSError):
-                self.link.shutdown(socket.SHUT_RDWR)
+        attachment.send_or_hang_up(self.link, TO_LAUNCHER.to_json(message), fds)
 
 
 class AttachedWorker(Worker):
@@ -213,9 +208,9 @@ class AttachedWorker(Worker):
         self._own(process)
         self._tell_if_replaced(process)
 
-    def _tell_about(self, process: ProcessHandle, what: str) -> None:
+    def _tell_about(self, process: ProcessHandle, what: Literal["serving", "replaced"]) -> None:
         launcher, number = self._origins[process]
-        launcher.tell(("serving", number) if what == "serving" else ("replaced", number))
+        launcher.tell((what, number))
 
     def _tell_if_replaced(self, process: ProcessHandle) -> None:
         if process.has_served and self.serving not in (None, process):

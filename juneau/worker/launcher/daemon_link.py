@@ -9,7 +9,6 @@ import logging
 import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from juneau.linux import unix_sockets
@@ -62,11 +61,7 @@ class DaemonLink:
     def tell(self, message: FromLauncher, *fds: int) -> None:
         """Send a message, if a daemon is there. Hang up if that fails, and so attach anew."""
         if self._link is not None and (self.is_attached or message[0] == "hello"):
-            try:
-                attachment.send(self._link, FROM_LAUNCHER.to_json(message), fds)
-            except OSError:
-                with suppress(OSError):
-                    self._link.shutdown(socket.SHUT_RDWR)
+            attachment.send_or_hang_up(self._link, FROM_LAUNCHER.to_json(message), fds)
 
     async def run(self) -> None:
         while True:

@@ -1,5 +1,4 @@
-"""Launches the processes of one worker, attaches each to the node daemon, and stops it when its time has
-come.
+"""Launches the processes of one worker, attaches each to the node daemon, and stops it after its drain.
 
 The daemon decides which process serves. A change here must keep these rules:
 
