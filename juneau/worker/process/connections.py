@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import fields
 from ipaddress import IPv4Address
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
 
 from juneau.base.time_slices import paced
@@ -34,6 +35,7 @@ _INFO: Final = tuple(
 """The names of the TcpInfo fields that go into a row's `info`: all but the state, the two ends and the queue
 sizes, which are columns of the row itself.
 """
+_OLDEST: Final = 50
 
 
 class Runner(typing.Protocol):
@@ -46,15 +48,22 @@ class Runner(typing.Protocol):
     def view(self) -> ClusterView: ...
 
 
-async def established(runner: Runner) -> AsyncIterator[Row]:
-    """Yield a row for each connection whose handshake is complete, except those in TIME-WAIT."""
+async def established(runner: Runner, per_vpc: int | None = None) -> AsyncIterator[Row]:
+    """Yield a row for each connection whose handshake is complete, except those in TIME-WAIT. `per_vpc`
+    limits the rows to that many of each VPC's oldest connections.
+    """
     rows = await _Rows.of(runner)
-    async for vpc_id, conn in paced(_each(runner, lambda tcp: tcp.connections())):
+    async for vpc_id, conn in paced(_each(runner, lambda tcp: islice(tcp.connections(), per_vpc))):
         row = rows.row(vpc_id, conn.state.name, conn.local, conn.remote)
         info = conn.info()
         row |= {"recv_queue": conn.recv_queue_bytes, "send_queue": conn.send_queue_bytes}
         row["finished"] = is_finished(conn)
         yield row | {"info": {name: getattr(info, name) for name in _INFO}}
+
+
+def oldest(runner: Runner) -> AsyncIterator[Row]:
+    """Yield the rows of each VPC's oldest connections, for the status page."""
+    return established(runner, _OLDEST)
 
 
 async def open_counts(runner: Runner) -> AsyncIterator[Row]:

@@ -448,6 +448,7 @@ class ServiceRunner:
             "metrics": self._collector.rows,
             "captured": self._tell_missed,
             "conns": lambda: connections.established(self),
+            "oldest": lambda: connections.oldest(self),
             "unready": self.host.report.unready,
             "work": self.host.accepted_work,
             "open": lambda: connections.open_counts(self),
