@@ -34,6 +34,7 @@ NEEDS_FULL_SETUP = {
     "lab/test_notes_example.py",
     "lab/test_pod_resolver.py",
     "lab/test_printed_manifests.py",
+    "lab/test_tasks.py",
     "netstack/wire/test_pcapng.py::test_tshark_reads_it",
     "netstack/wire/test_pcapng.py::test_wireshark_reads_the_statistics",
     "promises/test_guard_of_promises.py",
