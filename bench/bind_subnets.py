@@ -64,7 +64,7 @@ async def measure(plane: PacketPlane, view: ClusterView, ifname: str, folder: Pa
     settings = WorkerSettings(folder)
     worker = WorkerProgram(service, settings)
     try:
-        await node.workers.start(service, settings, own_launcher=worker.name)
+        await node.workers.start(service, settings)
         worker.start()
         await node.sync(ClusterView(), [])
         await node.workers.wait_serving()  # the start of its process is not measured

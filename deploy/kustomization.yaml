@@ -13,6 +13,7 @@ resources:
 - chart/definitions/networkinterfaces.yaml
 - chart/definitions/routetables.yaml
 - chart/definitions/servicenatattachments.yaml
+- chart/definitions/servicepackages.yaml
 - chart/definitions/subnets.yaml
 - chart/definitions/transitgatewayattachments.yaml
 - chart/definitions/transitgatewayroutetables.yaml

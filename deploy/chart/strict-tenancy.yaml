@@ -39,6 +39,9 @@ spec:
       || term.?matchExpressions.orValue([]).exists(rule, rule.key == 'juneau.loutres.me/absent' && rule.operator == 'DoesNotExist'))
     reason: Forbidden
     message: the Pod lacks the affinity for nodes without the label juneau.loutres.me/absent, which juneau's webhook adds (if tenancy.strict was just turned on, try again)
+  - expression: "request.kind.kind != 'Pod' || oldObject != null || !object.spec.?priorityClassName.orValue('').startsWith('juneau-worker-')"
+    reason: Forbidden
+    message: this PriorityClass is only for the workers of a package, because a Pod with it can evict those of other tenants
   # Of an init container, Kubernetes lets an update change only the image.
   - expression: >-
       request.kind.kind != 'Pod' || oldObject == null

@@ -1,7 +1,7 @@
 """Environment variables that are set for only one package of services.
 
-JUNEAU_SERVICE_ENV carries those of all packages, from the chart or `--service-env` to each process that
-imports a package.
+JUNEAU_SERVICE_ENV carries those of all packages, from `--service-env` to each process of a lab that imports
+a package.
 """
 
 from __future__ import annotations

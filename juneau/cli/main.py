@@ -28,6 +28,7 @@ try:
         fuzz,
         lab,
         lab_logs,
+        manifests,
         new_service,
         node,
         object_commands,
@@ -51,7 +52,7 @@ except ModuleNotFoundError as missing:
 
 class _TopLevel(CommandGroup):
     sections: ClassVar[Mapping[str, Sequence[str]]] = {
-        "Services": ("serve", "new-service", "lab"),
+        "Services": ("serve", "new-service", "lab", "manifests"),
         "Objects of a lab": ("apply", "get", "describe", "wait", "delete", "audit"),
         "Traffic of a lab or node": (
             "services",
@@ -85,6 +86,7 @@ app.add_typer(dns_debug_commands.app, name="dns")
 object_commands.register(app)
 validate.register(app)
 new_service.register(app)
+manifests.register(app)
 serve.register(app)
 fuzz.register(app)
 run.register(app)

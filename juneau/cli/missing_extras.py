@@ -15,7 +15,8 @@ def version() -> str:
 
 def extra_of(command: str) -> str:
     """Return the pip extras, separated by commas, that install everything that a sub-command may need."""
-    return {"controller": "cluster", "webhook": "cluster", "node": "cluster,node"}.get(command, "lab")
+    extras = {"controller": "cluster", "webhook": "cluster", "node": "cluster,node", "worker": "worker"}
+    return extras.get(command, "lab")
 
 
 def explain(missing: ModuleNotFoundError, extra: str) -> NoReturn:

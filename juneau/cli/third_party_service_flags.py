@@ -1,4 +1,4 @@
-"""The options for single third-party packages and services, which nodes and labs share."""
+"""The options for single third-party packages and services, which a lab shares with its node daemon."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ import typer
 from juneau.base import package_env
 from juneau.cli.terminal_output import USAGE, fail
 from juneau.model import link_local_service_addresses
-from juneau.supervision.settings import MOST_WORKERS, TMP_MIB, ServiceOptions, normalized
+from juneau.model.service_declaration import MOST_WORKERS
+from juneau.supervision.settings import TMP_MIB, ServiceOptions, normalized
 
 ServiceSecrets = Annotated[
     list[str] | None,
@@ -66,9 +67,6 @@ ServiceEnv = Annotated[
         help="Give an environment variable to this package of services, and to no other. May be repeated.",
     ),
 ]
-WorkerMemoryMib = Annotated[
-    int, typer.Option(min=64, help="Memory for each worker of third-party services, in MiB.")
-]
 ServiceMemory = Annotated[
     list[str] | None,
     typer.Option(metavar="PACKAGE=MIB", help="The memory of each worker of this package. May be repeated."),
@@ -85,7 +83,8 @@ ClusterDns = Annotated[
     str,
     typer.Option(
         metavar="IP",
-        help="The nameserver of third-party services. Default: the cluster DNS's Service in kube-system.",
+        help="The nameserver of ordinary Pods, which workers may reach on their node."
+        " Default: the cluster DNS's Service in kube-system.",
     ),
 ]
 _MEMORY_MIB: Final = range(64, 1 << 20)
@@ -118,14 +117,10 @@ def service_options(
         },
         metrics=frozenset(map(normalized, metrics or ())),
         env=_export_variables(env or []),
-        memory=service_memory_mib(memory),
+        memory=_numbers("--service-memory", memory, _MEMORY_MIB),
         tmp=_numbers("--service-tmp", tmp, _TMP_MIB),
         reload_on_secret=frozenset(map(normalized, reload_on_secret or ())),
     )
-
-
-def service_memory_mib(given: list[str] | None) -> dict[str, int]:
-    return _numbers("--service-memory", given, _MEMORY_MIB)
 
 
 def _numbers(flag: str, given: list[str] | None, allowed: range) -> dict[str, int]:
@@ -162,11 +157,11 @@ def _export_variables(given: list[str]) -> dict[str, dict[str, str]]:
     return found
 
 
-def service_addresses(given: list[str] | None) -> dict[str, IPv4Address]:
+def service_addresses(given: list[str] | None, flag: str = "--service-address") -> dict[str, IPv4Address]:
     try:
-        return link_local_service_addresses.parse_addresses(_pairs("--service-address", given, str))
+        return link_local_service_addresses.parse_addresses(_pairs(flag, given, str))
     except ValueError as error:
-        fail(f"--service-address {error}", USAGE)
+        fail(f"{flag} {error}", USAGE)
 
 
 def parse_cluster_dns(text: str) -> IPv4Address | None:

@@ -1,29 +1,22 @@
-"""The check that stops an upgrade before running workloads lose their network. It only reads."""
+"""The check that stops an upgrade before workloads lose their network or their services. It only reads."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Sequence
-from typing import Final
-
-from juneau.control import upgrade_losses
+from juneau.control import upgrade_losses, upgrade_packages
+from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
+from juneau.control.api.manifest.manifest_errors import printable
+from juneau.control.api.resources import ServicePackage
 from juneau.control.store import paths
 from juneau.control.store.api_requests import Connection
 from juneau.control.store.client import ApiStore
-from juneau.control.store.interface import NotFound
-from juneau.model.addressing import InstalledService
-from juneau.model.settings_questions import collect_questions
+from juneau.control.store.interface import NotFound, UnknownPath
 from juneau.model.tenant_trust import Tenancy
 
-_POLL_S: Final = 0.5
 
-
-async def check(
-    connection: Connection, namespace: str, wanted: Tenancy, services: Sequence[InstalledService]
-) -> str:
+async def check(connection: Connection, namespace: str, wanted: Tenancy, built_in: Installation) -> str:
     """Return what an upgrade to the tenancy `wanted` would break and how to prevent that, or "" if nothing.
-    Raise StoreError if the cluster's objects cannot be read.
+    `built_in` has this release's own services. Raise StoreError if the cluster's objects cannot be read.
     """
     objects = Objects()
     async with ApiStore(connection, lean=True) as store:
@@ -33,16 +26,20 @@ async def check(
         except NotFound:  # Argo CD runs the hooks of an upgrade before the first installation too
             return ""
         # Under strict tenancy, only the operator can take a server off the list, and that is a revocation.
-        if upgrade_losses.is_strict(controller) or not wanted.strict:
-            return ""
-        for kind in upgrade_losses.KINDS:
-            for resource in (await store.list(kind)).items:
-                objects.put(resource)
+        becomes_strict = wanted.strict and not upgrade_losses.is_strict(controller)
+        for kind in {*upgrade_packages.KINDS, *(upgrade_losses.KINDS if becomes_strict else ())}:
+            try:
+                for resource in (await store.list(kind)).items:
+                    objects.put(resource)
+            except (NotFound, UnknownPath):
+                if kind is not ServicePackage:  # 0.13.0 lacks its CRD
+                    raise
 
-    # Third-party packages read their settings in other processes, so repeat until all have answered.
-    while True:
-        with collect_questions() as questions:
-            losses = upgrade_losses.find_losses(objects, wanted, services)
-        if not any(question.is_open for question in questions):
-            return upgrade_losses.describe(objects, losses, wanted) if any(losses) else ""
-        await asyncio.sleep(_POLL_S)
+    if problems := upgrade_packages.find_problems(objects, built_in):
+        lines = "These services would stop:", *(f"  {printable(each)}" for each in problems)
+        return "\n".join((*lines, "", upgrade_packages.STEPS))
+    if not becomes_strict:
+        return ""
+    services = built_in.with_packages(objects.all(ServicePackage)).services
+    losses = upgrade_losses.find_losses(objects, wanted, services)
+    return upgrade_losses.describe(objects, losses, wanted) if any(losses) else ""

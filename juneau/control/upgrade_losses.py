@@ -20,9 +20,8 @@ from juneau.control.api.resources.core import SYSTEM_NAMESPACE
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.netpol.semantics import NAME_LABEL
-from juneau.model.settings_questions import NoVerdict
 from juneau.model.tenant_trust import TRUSTING, Tenancy
-from juneau.model.virtual_service_settings import InvalidSettings, read
+from juneau.model.virtual_service_settings import InvalidSettings, read, servers_in
 
 KINDS: Final = (Namespace, Vpc, Subnet, NATGateway, VpcEndpoint, Service, Pod)
 """The kinds that `find_losses` reads."""
@@ -43,7 +42,7 @@ class LostServer(NamedTuple):
     vpc: str
     where: str
     entry: str
-    """The entry of `tenancy.allowedServers` that allows this server and no other, or why that is unknown."""
+    """The entry of `tenancy.allowedServers` that allows this server and no other."""
 
 
 class Losses(NamedTuple):
@@ -135,10 +134,7 @@ def _refused_servers(
             continue
         try:
             settings = read(service.settings, *given, ignore_unknown=True)
-            named = list(settings.named_servers()) if settings.enabled else []
-        except NoVerdict as error:
-            yield f"spec.virtualServices.{service.name}", f"unknown, because {error}"
-            continue
+            named = servers_in(service.settings, *given) if settings.enabled else []
         except InvalidSettings:  # the service does not run with them, so it loses no server
             continue
         for field, host, port in named:

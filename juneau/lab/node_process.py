@@ -94,10 +94,12 @@ class NodeProcess:
         arguments += ["--tap", plane.tap_name, "--pins", plane.pin_path, "--parent", str(os.getpid())]
         arguments += ["--busy-poll-us", str(plane.busy_poll_us), "--slow-send-us", str(plane.slow_send_us)]
         arguments += ["--host-netns", str(namespaces.path(node_netns(self._settings.name)))]
-        arguments += ["--service-cidr", str(self._service_cidr), "--no-workers"]
+        arguments += ["--service-cidr", str(self._service_cidr)]
         arguments += [part for service in self._services for part in ("--service", service)]
         if self._workers is not None:
-            arguments += self._workers.arguments()
+            # The others concern only the program that launches the workers.
+            options = replace(self._workers.options, memory={}, tmp={}, reload_on_secret=frozenset())
+            arguments += replace(self._workers, options=options, reload=False).arguments()
         if self._places:
             arguments += ["--places", json.dumps(self._places)]
         arguments += replace(self._settings.tenancy, allow_subnet_overlap=False).arguments()

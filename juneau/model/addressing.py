@@ -73,6 +73,17 @@ class InstalledService(NamedTuple):
     service.
     """
 
+    def at(self, link_local: IPv4Address | None) -> InstalledService:
+        """Return the service with `{link_local}` in its file and variables replaced by that address, or by
+        `{address}` if it has none.
+        """
+        address = str(link_local or "{address}")
+        pod_env = {name: value.replace("{link_local}", address) for name, value in self.pod_env.items()}
+        file = self.pod_file and self.pod_file._replace(
+            text=self.pod_file.text.replace("{link_local}", address)
+        )
+        return self._replace(pod_file=file, pod_env=pod_env)
+
 
 def cluster_dns(service_cidr: IPv4Network) -> IPv4Address:
     """Return the ClusterIP of the DNS server for ordinary Pods. As in kubeadm and kind, it has offset 10 in

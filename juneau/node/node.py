@@ -27,6 +27,7 @@ from juneau.control.api.resources import Key
 from juneau.model import change_impact
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.index import Index, Named, name_of
+from juneau.model.service_declaration import DeclaredPackage
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.address_table import AddressTable
 from juneau.node.features.base import Feature
@@ -81,7 +82,9 @@ class Node:
         """The current failures to write rules and routes, by readiness check. `restore` retries."""
 
         self.identities = PodIdentities(plane.path_of)
-        self.workers = Workers(plane, self.addresses, lambda: self.view, self.identities, self.keeper)
+        self.workers = Workers(
+            plane, self.addresses, lambda: self.view, self.identities, self.keeper, host_netns
+        )
 
         self._lock = HandoverLock()
         self._syncing = asyncio.Lock()
@@ -170,6 +173,8 @@ class Node:
                 # map is full, but not if a later change of the object has overtaken it.
                 if isinstance(item, Item) and isinstance(old, Item | None) and self._is_current(item):
                     self.workers.put(item, old)
+            if isinstance(item, DeclaredPackage):
+                await self.workers.follow_packages()
 
     @uninterrupted
     async def remove(self, item: Named) -> None:
@@ -180,6 +185,8 @@ class Node:
                 if isinstance(old, Item):  # the kinds of which worker processes keep a copy
                     self.workers.remove(old)
                 await self._apply_change([old])
+            if isinstance(item, DeclaredPackage):
+                await self.workers.follow_packages()
 
     def set_namespaces(self, names: frozenset[str]) -> None:
         if names != self.view.namespaces:

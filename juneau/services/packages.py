@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping, Sequence
+from importlib import metadata
 from importlib.metadata import EntryPoint
 from typing import Final, NamedTuple
 
-from juneau.services import isolation
+from juneau.base.package_env import normalized
 from juneau.services.framework import FIRST_FOREIGN_ID
-from juneau.services.isolation import GROUP
 from juneau.services.references import ServiceReference
 
+GROUP: Final = "juneau.services"
+"""The group of the entry points with which packages declare their services."""
 NODE_DAEMON: Final = 0
 """The process number with which a lab places a package in the process of the built-in services, instead of in
 a worker process.
@@ -36,10 +38,6 @@ class ServicePackage(NamedTuple):
     """The names that the package's services may have, which are those of its entry points. If it is empty, as
     for a file, they may have any name that no other package has.
     """
-
-    @property
-    def sites(self) -> frozenset[str]:
-        return frozenset(each.site for each in self.references if each.site)
 
 
 def package_of(point: EntryPoint) -> str:
@@ -74,10 +72,7 @@ def _installed_packages() -> list[ServicePackage]:
             by_name.setdefault(package_of(point), []).append(point)
     found = []
     for name, points in by_name.items():
-        references = tuple(
-            ServiceReference(point.value, entry_point=point.name, site=isolation.site_of(point.dist))
-            for point in points
-        )
+        references = tuple(ServiceReference(point.value, entry_point=point.name) for point in points)
         found.append(ServicePackage(name, references, tuple(point.name for point in points)))
     return found
 
@@ -92,7 +87,7 @@ def _packages_of(references: Sequence[ServiceReference]) -> list[ServicePackage]
             by_name.setdefault(where, []).append(reference._replace(name=f"{file}:{attribute}"))
         else:
             top = where.partition(".")[0]
-            by_name.setdefault(top, []).append(reference._replace(site=isolation.site_with(top)))
+            by_name.setdefault(top, []).append(reference)
     return [ServicePackage(name, tuple(each)) for name, each in by_name.items()]
 
 
@@ -123,8 +118,23 @@ def _merged(group: Sequence[ServicePackage]) -> ServicePackage:
     return ServicePackage("+".join(each.name for each in group), references, names)
 
 
+def distributions() -> dict[str, metadata.Distribution]:
+    """Return the distributions that declare services, by their `normalized` names."""
+    found: dict[str, metadata.Distribution] = {}
+    for each in metadata.distributions():
+        if each.entry_points.select(group=GROUP):
+            found.setdefault(normalized(each.name or ""), each)
+    return found
+
+
+def version_of(package: ServicePackage) -> str:
+    """Return the package's version, or "" if it is not installed."""
+    installed = distributions().get(normalized(package.name)) if package.names else None
+    return installed.version if installed else ""
+
+
 def entry_points() -> list[EntryPoint]:
-    installed = isolation.distributions().values()
+    installed = distributions().values()
     points = (point for each in installed for point in each.entry_points.select(group=GROUP))
     return sorted(points, key=lambda point: point.name)
 

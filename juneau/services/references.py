@@ -36,10 +36,6 @@ class ServiceReference(NamedTuple):
     offset: int | None = None
     entry_point: str = ""
     """The name of the entry point under which the service is installed, or ""."""
-    site: str = ""
-    """The directory into which the service's package was installed with its own dependencies, apart from
-    other packages (see `isolation`), or "" if it has none.
-    """
 
     @property
     def file(self) -> Path | None:
@@ -55,10 +51,7 @@ class ServiceReference(NamedTuple):
         if self.file is not None:
             return self.file
         top = self.name.partition(":")[0].partition(".")[0]
-        if self.site:  # which is not on the daemon's path
-            spec = importlib.machinery.PathFinder.find_spec(top, [self.site])
-        else:
-            spec = _in_working_directory(top) or _installed_spec(top)
+        spec = _in_working_directory(top) or _installed_spec(top)
         return Path(spec.origin) if spec is not None and spec.has_location and spec.origin else None
 
     @property
@@ -68,8 +61,6 @@ class ServiceReference(NamedTuple):
         """
         if self.file is not None:
             return _root(self.file)
-        if self.site:
-            return Path(self.site)
         if _in_working_directory(self.name.partition(":")[0].partition(".")[0]):
             return Path.cwd()
         source = self.source
@@ -287,5 +278,5 @@ def short(error: BaseException) -> str:
     if isinstance(error, PermissionError) and function == "listen":  # a sandbox refuses it
         place += f"; a server cannot listen at import ({import_watch.ADVICE})"
     if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(secret_files.DIRECTORY)):
-        place += "; only a worker has the Secret, so read it in a lifespan, or give `app` a function"
+        place += "; only a running worker has the Secret, so read it in a lifespan, or give `app` a function"
     return f"{type(error).__name__}: {error}{place}"

@@ -82,8 +82,6 @@ class Sandbox(NamedTuple):
     """
     netns: Path | None = None
     """The path of the network namespace for the worker's kernel sockets, or None for its parent's."""
-    cluster_dns: IPv4Address | None = None
-    """The nameserver that the operator has named for workers, or None."""
 
     @property
     def state_inside(self) -> Path | None:
@@ -109,7 +107,6 @@ def sandbox_of(
         state_user=state_directories.user_of(name) if state else 0,
         tmp_bytes=options.tmp.get(name, TMP_MIB) << 20,
         netns=settings.netns if packages else None,  # built-in services use the machine's servers
-        cluster_dns=settings.cluster_dns,
     )
 
 

@@ -85,22 +85,24 @@ COPY: Final = Copy()
 """The resolv.conf of this process's sandbox."""
 
 
-def cluster_dns(view: ClusterView, *, is_in_lab: bool, named: IPv4Address | None = None) -> ClusterDns | None:
+def cluster_dns(view: ClusterView, *, is_in_lab: bool) -> ClusterDns | None:
     """Return the cluster DNS that a worker uses, or None if the cluster has none.
 
     `is_in_lab` says whether the worker is in the network of a lab's node. There the address follows from the
-    Service CIDR, and needs no Service. `named` is the address that the operator has configured.
+    Service CIDR, and needs no Service.
     """
     if is_in_lab and view.service_cidr is not None:
         return ClusterDns(addressing.cluster_dns(view.service_cidr), view.domain)
 
-    servers = list(candidates(view, named))
+    servers = list(candidates(view))
     ready = [server for server in servers if server.is_ready]
     return next(iter(ready or servers), None)
 
 
-def candidates(view: ClusterView, named: IPv4Address | None) -> Iterator[ClusterDns]:
-    """Yield the servers that may be the cluster DNS, the preferred one first."""
+def candidates(view: ClusterView, named: IPv4Address | None = None) -> Iterator[ClusterDns]:
+    """Yield the servers that may be the cluster DNS, the preferred one first. `named` is the address that the
+    operator has configured.
+    """
     if named is not None:
         yield ClusterDns(named, view.domain)  # it may be a node-local cache, which has no endpoints
         return

@@ -1,4 +1,4 @@
-"""Settings of worker processes, and what an operator grants to single packages and services."""
+"""Settings of worker processes, and what a lab's user grants to single packages and services."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from juneau.services.framework import VirtualService
     from juneau.services.packages import ServicePackage
 
-MOST_WORKERS: Final = 16
-"""The most workers that one package may have."""
 TMP_MIB: Final = 1024
 """The default disk space for a worker's temporary files, in MiB."""
 NETNS_VARIABLE: Final = "JUNEAU_WORKER_NETNS"
@@ -38,7 +36,7 @@ def why_one_worker(services: Sequence[VirtualService]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ServiceOptions:
-    """What the operator grants to packages and services. Packages have their `normalized` names here."""
+    """What a lab's user grants to packages and services. Packages have their `normalized` names here."""
 
     secrets: Mapping[str, Path] = field(default_factory=dict)
     """The directory with each package's Secret, which has a file for each key."""
@@ -191,7 +189,7 @@ class WorkerSettings:
     the node's.
     """
     cluster_dns: IPv4Address | None = None
-    """The nameserver of third-party workers, or None to look for the cluster DNS's Service."""
+    """The nameserver of ordinary Pods, or None to look for the cluster DNS's Service."""
 
     @property
     def sockets(self) -> Path:

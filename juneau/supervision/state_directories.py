@@ -15,6 +15,8 @@ from typing import Final
 
 INSIDE: Final = Path("/var/lib/service")
 """The path at which a worker sees its state directory."""
+ON_NODE: Final = Path("/var/lib/juneau/state")
+"""The directory of a cluster's node that has a subdirectory for each package."""
 _USERS: Final = range(2_002_000_000, 2_003_000_000)
 """The user ids of workers with a state directory. They lie above those of other workers."""
 

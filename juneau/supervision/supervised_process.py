@@ -277,7 +277,7 @@ class SupervisedProcess:
         is_killed_by_others = status == -signal.SIGKILL and not self._was_killed_as_blocked
         if is_killed_by_others and self.cgroup is not None and self.cgroup.has_oom_killed:
             limit = f"a limit of {self.config.memory_bytes >> 20} MiB of memory"
-            return Exit(f"was OOM-killed, with {limit} (see serviceMemoryMiB)", _EXHAUSTED[Resource.MEMORY])
+            return Exit(f"was OOM-killed, with {limit} (see --service-memory)", _EXHAUSTED[Resource.MEMORY])
 
         if status is None:
             how = "ended"

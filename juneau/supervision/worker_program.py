@@ -1,4 +1,4 @@
-"""Runs `juneau worker` as a child process, for a lab or a node daemon, and starts it again after a crash."""
+"""Runs `juneau worker` as a child process, for a lab, and starts it again after a crash."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import os
-import secrets
 import signal
 import sys
 import time
@@ -14,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from subprocess import DEVNULL, Popen
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from juneau.base.backoff import RESTARTS
 from juneau.linux.libc import pidfd_open
@@ -28,9 +27,6 @@ from juneau.worker_protocol.attachment import socket_paths
 from juneau.worker_protocol.shard import Shard
 
 log = logging.getLogger(__name__)
-
-REPLACED: Final = signal.SIGUSR1
-"""Tells the program that its clients go elsewhere now, even if it could not attach to the new daemon."""
 
 
 class WorkerPlan(NamedTuple):
@@ -58,7 +54,6 @@ class ProgramPlan(NamedTuple):
     workers: tuple[WorkerPlan, ...]
     drain_s: float = 0
     """How long connections may go on after SIGTERM."""
-    ready_file: Path | None = None
     parent: int = 0
     """The pid of a process with which the program ends, or 0."""
 
@@ -90,20 +85,15 @@ class WorkerProgram:
         packages: Sequence[ServicePackage],
         settings: WorkerSettings,
         *,
-        drain_s: float = 0,
         log_file: Path | None = None,
     ) -> None:
         """With `log_file`, the program writes there, and has no terminal. Otherwise it shares ours."""
-        self.name = f"juneau-{secrets.token_hex(4)}" if packages else ""
-        """The name under which the program attaches, or "" if there is nothing to run."""
         self._packages = packages
         self._settings = settings
-        self._drain_s = drain_s
         self._log_file = log_file
         self._process: Popen[bytes] | None = None
         self._exit: asyncio.Task[int] | None = None
         self._running: asyncio.Task[None] | None = None
-        self._is_ending = False
 
     def start(self) -> None:
         """Start the program, unless it runs already or there is no package."""
@@ -114,15 +104,7 @@ class WorkerProgram:
     def pid(self) -> int:
         return self._process.pid if self._process and self._process.returncode is None else 0
 
-    def on_replaced(self) -> None:
-        self._signal(REPLACED)
-
-    def begin_drain(self) -> None:
-        self._is_ending = True
-        self._signal(signal.SIGTERM)
-
-    async def wait(self) -> None:
-        """Wait until the program has exited, after `begin_drain`."""
+    async def _wait(self) -> None:
         if self._exit is not None:
             await asyncio.shield(self._exit)
 
@@ -132,9 +114,9 @@ class WorkerProgram:
             await asyncio.wait([self._running])
         self._signal(signal.SIGHUP)
         with suppress(TimeoutError):
-            await asyncio.wait_for(self.wait(), WORKER_STOP_S + 1)
+            await asyncio.wait_for(self._wait(), WORKER_STOP_S + 1)
         self._signal(signal.SIGKILL)
-        await self.wait()
+        await self._wait()
 
     def _signal(self, number: int) -> None:
         if self._process is not None:
@@ -142,7 +124,7 @@ class WorkerProgram:
 
     async def _keep_running(self) -> None:
         delay_s = 0.0
-        while not self._is_ending:
+        while True:
             began = time.monotonic()
             try:
                 self._process = self._spawn()
@@ -151,7 +133,7 @@ class WorkerProgram:
             except OSError as error:
                 how = f"cannot be started: {error}"
             else:
-                if status == 0 or self._is_ending:  # somebody has told it to exit
+                if status == 0:  # somebody has told it to exit
                     return
                 how = f"has exited with {status}"
             delay_s = RESTARTS.after(delay_s, time.monotonic() - began)
@@ -160,7 +142,7 @@ class WorkerProgram:
 
     def _spawn(self) -> Popen[bytes]:
         workers = sandboxed_workers(self._packages, self._settings)
-        plan = json.dumps(codec.to_json(ProgramPlan(self.name, workers, self._drain_s, parent=os.getpid())))
+        plan = json.dumps(codec.to_json(ProgramPlan("lab", workers, parent=os.getpid())))
         with ExitStack() as files:
             options: dict[str, Any] = {}
             if self._log_file is not None:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from juneau.services import isolation
+from juneau.services import packages
 from juneau.services.references import ServiceReference
 
 _ALWAYS_HEARD: Final = ("juneau.", "uvicorn.", "hypercorn.", "aiohttp.access.")
@@ -71,7 +71,7 @@ class _OwnCode:
 
 def _modules_of_distribution(entry_point: str) -> Iterator[str]:
     """Yield the top-level modules of the distribution that declares a service."""
-    for distribution in isolation.distributions().values():
-        if distribution.entry_points.select(group=isolation.GROUP, name=entry_point):
+    for distribution in packages.distributions().values():
+        if distribution.entry_points.select(group=packages.GROUP, name=entry_point):
             yield from (distribution.read_text("top_level.txt") or "").split()
             yield from (file.parts[0].removesuffix(".py") for file in distribution.files or ())

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from juneau.base import package_env
-from juneau.services import import_watch, isolation
+from juneau.services import import_watch
 from juneau.services import references as _references
 from juneau.services.framework import (
     HANDLER_OFFSET,
@@ -21,8 +21,8 @@ from juneau.services.framework import (
     FunctionService,
     VirtualService,
 )
-from juneau.services.isolation import GROUP as GROUP
 from juneau.services.metrics import own_metric_names
+from juneau.services.packages import GROUP as GROUP
 from juneau.services.packages import ServicePackage, entry_points, is_own, package_of, packages
 from juneau.services.references import LoadError as LoadError
 from juneau.services.references import ServiceReference as ServiceReference
@@ -66,7 +66,7 @@ def check_name_is_free(reference: str, name: str) -> None:
 
 
 def _load_point(point: EntryPoint) -> VirtualService:
-    with _apart(package_of(point), isolation.site_of(point.dist)):
+    with _apart(package_of(point)):
         try:
             with import_watch.watched():
                 target = point.load()
@@ -83,31 +83,20 @@ def _load_point(point: EntryPoint) -> VirtualService:
 
 def _load_named(reference: str) -> VirtualService:
     [package] = packages([ServiceReference(reference)], installed=False)
-    with _apart(package.name, package.references[0].site):
+    with _apart(package.name):
         return load_service(reference)
 
 
 @contextmanager
-def _apart(package: str, site: str) -> Iterator[None]:
-    """Use the environment variables of `package`, and `site`, the directory with its own dependencies, during
-    this block, in which the package is loaded.
-
-    A LoadError from the block also names the package's version conflicts with juneau.
-    """
+def _apart(package: str) -> Iterator[None]:
+    """Use the environment variables of `package` during this block, in which the package is loaded."""
     with scoped_socket.loading(), ExitStack() as undo:
         try:
             undo.enter_context(package_env.variables_of(package))
         except ValueError as error:
             raise LoadError(str(error)) from None
-        undo.enter_context(isolation.only_site(site))
         undo.enter_context(own_metric_names())
-        try:
-            yield
-        except LoadError as error:
-            conflicts = isolation.conflicts(site)
-            if conflicts:
-                raise LoadError("; ".join((str(error), *conflicts))) from error.__cause__
-            raise
+        yield
 
 
 def own_services() -> list[VirtualService]:
@@ -128,7 +117,7 @@ def load_package(package: ServicePackage, *, configures_log: bool = False) -> li
     services = []
     with nullcontext() if configures_log else own_log.restored():
         for each in package.references:
-            with _apart(package.name, each.site):
+            with _apart(package.name):
                 services.append(_load_reference(each))
     return services
 

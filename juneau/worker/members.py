@@ -12,6 +12,7 @@ from typing import Final
 
 from juneau.model.addressing import InstalledService
 from juneau.model.cluster import Subnet
+from juneau.model.service_declaration import DeclaredService
 from juneau.services.framework import (
     NotRunningYet,
     VirtualService,
@@ -71,15 +72,25 @@ def claim_of(
     """Return what the control plane must know about a service: its name, offset, Pod file, Pod variables and
     settings class.
 
-    `link_local` has the link-local addresses that the operator has given to services, by name. `{link_local}`
-    in the file and the variables is replaced by the service's, or by `{address}` if it has none.
+    `link_local` has the link-local addresses that the operator has given to services, by name.
     """
-    address = str((link_local or {}).get(service.name, "{address}"))
-    pod_env = {name: value.replace("{link_local}", address) for name, value in service.pod_env.items()}
-    file = service.pod_file
-    if file is not None:
-        file = file._replace(text=file.text.replace("{link_local}", address))
-    return InstalledService(service.name, service.offset, file, pod_env, service.settings_class)
+    claim = InstalledService(
+        service.name, service.offset, service.pod_file, service.pod_env, service.settings_class
+    )
+    return claim.at((link_local or {}).get(service.name))
+
+
+def declaration_of(service: VirtualService) -> DeclaredService:
+    """Return what a cluster must know about a service, as plain data."""
+    is_enabled, schema = True, ""
+    if service.settings_class is not None:  # otherwise the worker needs no pydantic
+        from juneau.model.settings_schema import schema_of
+
+        is_enabled, schema = service.settings_class().enabled, schema_of(service.settings_class)
+    chooses_subnets = type(service).applies_to is not VirtualService.applies_to
+    return DeclaredService(
+        service.name, service.offset, service.pod_file, service.pod_env, is_enabled, schema, chooses_subnets
+    )
 
 
 def address_of(service: VirtualService, subnet: Subnet) -> IPv4Address | None:

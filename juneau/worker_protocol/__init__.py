@@ -11,7 +11,16 @@ A worker must keep working with the daemons of later releases, so a change here 
 tests/promises/stored has a transcript of each release's protocol, which both sides must still understand.
 """
 
+from pathlib import Path
 from typing import Final
 
 WORKER_SOCKETS: Final = "workers"
 """The name of the directory beside the daemon's control socket that has a subdirectory for each package."""
+NODE_SOCKETS: Final = Path("/run/juneau", WORKER_SOCKETS)
+"""That directory on a cluster's node, and in a worker's Pod."""
+MEMORY_VARIABLE: Final = "JUNEAU_MEMORY_MIB"
+"""The variable in which the kubelet tells `juneau worker` its container's memory limit."""
+WORKER_MIB: Final = 1024
+"""The default memory of a worker."""
+LAUNCHER_MIB: Final = 64
+"""The part of a container's memory that is left for the parent process of its workers."""

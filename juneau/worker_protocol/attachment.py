@@ -34,12 +34,14 @@ _MOST_FDS: Final = 253  # the limit of Linux
 
 class Hello(NamedTuple):
     name: str
-    """The launcher's name, for messages."""
+    """The launcher's name, for messages. On a cluster, it is that of its Pod."""
     started: float
     """When the launcher was started, by the node's monotonic clock. The one that was started last is taken
     for the newest version.
     """
     shard: Shard = Shard()
+    version: str = ""
+    """That of its package, or "" for a file."""
 
 
 class NodeSettings(NamedTuple):
@@ -133,6 +135,10 @@ ToLauncher: TypeAlias = (
     | tuple[Literal["detached"], int, str]
     # Why the launcher's newest process must not replace the one that serves, or "".
     | tuple[Literal["regression"], str]
+    # How the code of one of its processes differs from the package's declaration, for its log.
+    | tuple[Literal["differs"], str]
+    # The number of workers that the package must have. It precedes the refusal of another number.
+    | tuple[Literal["workers"], int]
 )
 TO_LAUNCHER: Final = Vocabulary(
     {
@@ -143,6 +149,8 @@ TO_LAUNCHER: Final = Vocabulary(
         "replaced": {"process": int},
         "detached": {"process": int, "fault": str},
         "regression": {"reason": str},
+        "differs": {"difference": str},
+        "workers": {"count": int},
     }
 )
 

@@ -123,6 +123,8 @@ _COMMANDS: Final = Vocabulary(
 Report: TypeAlias = (
     # The names of the services that the worker has loaded.
     tuple[Literal["services"], list[str]]
+    # `DeclaredService.checksums` of each of them, by its name. It comes first, but not from a sandbox.
+    | tuple[Literal["declaration"], dict[str, dict[str, int]]]
     # The worker requests (True) or releases (False) a virtual address or a port. The daemon chooses the TAP.
     | tuple[Literal["vip"], Vip, bool]
     | tuple[Literal["port"], ServiceSpec, bool]
@@ -144,6 +146,7 @@ Report: TypeAlias = (
 REPORTS: Final = Vocabulary(
     {
         "services": {"names": list[str]},
+        "declaration": {"checksums": dict[str, dict[str, int]]},
         "vip": {"address": Vip, "is_wanted": bool},
         "port": {"port": ServiceSpec, "is_wanted": bool},
         "followed": {"changes": int},

@@ -6,6 +6,8 @@ from typing import Final, NamedTuple
 
 NOT_READY: Final = "notReady"
 """The key under which a row of `StatusReport.rows` has the reason why a service is not ready."""
+WORKER_POD: Final = "workerPod"
+"""The key under which the daemon adds the worker's Pod to such a row, as NAMESPACE/NAME."""
 
 
 class Status(NamedTuple):

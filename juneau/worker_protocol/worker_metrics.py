@@ -120,7 +120,7 @@ class Usage(NamedTuple):
 
     def __str__(self) -> str:
         if self.resource is Resource.MEMORY:
-            return f"{self.used >> 20} of {self.limit >> 20} MiB of memory (see serviceMemoryMiB)"
+            return f"{self.used >> 20} of {self.limit >> 20} MiB of memory"
         if self.resource is Resource.THREADS:
             return f"{self.used} of {self.limit} threads and processes"
         return f"{self.used} of {self.limit} open files and sockets"

@@ -4,6 +4,7 @@ import json
 import shlex
 
 import pytest
+from juneau.model.settings_questions import NoVerdict
 
 from juneau.control import upgrade_losses
 from juneau.control.api import resources as res
@@ -11,7 +12,6 @@ from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.parsing import read
 from juneau.control.upgrade_losses import ACCEPTED
 from juneau.model.addressing import InstalledService
-from juneau.model.settings_questions import NoVerdict
 from juneau.model.tenant_trust import Tenancy
 from juneau.model.virtual_service_settings import ServiceSettings
 from juneau.services.built_in.dns.settings import DnsSettings

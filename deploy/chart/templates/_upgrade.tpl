@@ -69,10 +69,6 @@ containers, because Helm does not print the logs of those. */}}
         - {{ printf "--allowed-server=%s" . | quote }}
         {{- end }}
         {{- end }}
-        {{- include "juneau.memory" . }}
-  {{- if .Values.serviceEnv }}
-  env: [{{ include "juneau.serviceEnv" . }}]
-  {{- end }}
   {{- include "juneau.restricted" . | nindent 2 }}
   volumeMounts:
   {{- include "juneau.volumeMounts" . | nindent 2 }}

@@ -1,22 +1,9 @@
 {{- if ne .Release.Namespace "juneau-system" }}
 {{- fail "juneau runs in the namespace juneau-system (add: --namespace juneau-system)" }}
 {{- end }}
-{{- if and .Values.services (semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version) }}
-{{- fail "services: image volumes need Kubernetes 1.35 (on older clusters, add the packages to juneau's image)" }}
-{{- end }}
 {{- $tenancy := .Values.tenancy | default dict }}
 {{- if regexMatch "^node(-role|\\.cloudprovider)?\\.kubernetes\\.io/" (.Values.node.startupTaint | default "") }}
 {{- fail (printf "node.startupTaint: %s belongs to Kubernetes, and juneau would keep removing it (choose a key that only juneau uses)" .Values.node.startupTaint) }}
-{{- end }}
-{{- $owners := dict }}
-{{- range $service, $address := .Values.serviceAddresses }}
-{{- if hasPrefix "169.254.77." $address }}
-{{- fail (printf "serviceAddresses.%s: juneau uses 169.254.77.0/24 itself (choose another address)" $service) }}
-{{- end }}
-{{- if hasKey $owners $address }}
-{{- fail (printf "serviceAddresses.%s: service %s has %s already" $service (get $owners $address) $address) }}
-{{- end }}
-{{- $_ := set $owners $address $service }}
 {{- end }}
 {{- /* Values with which the controller cannot start. Helm would only report a timeout, and without --wait nothing. */}}
 {{- range $name := list "serviceCIDR" "extraServiceCIDRs" "podCIDR" "extraPodCIDRs" "callerPool" }}

@@ -27,7 +27,7 @@ rules:
 - {apiGroups: [""], resources: [nodes], verbs: [list{{ if eq $when "post-delete" }}, patch{{ end }}]}
 {{- if eq $when "pre-upgrade" }}
 - {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list]}
-- {apiGroups: [juneau.loutres.me], resources: [vpcs, subnets, natgateways, vpcendpoints], verbs: [list]}
+- {apiGroups: [juneau.loutres.me], resources: [vpcs, subnets, natgateways, vpcendpoints, servicepackages], verbs: [list]}
 {{- end }}
 {{- end }}
 ---

@@ -163,6 +163,7 @@ webhooks:
     - dnszones
     - natgateways
     - routetables
+    - servicepackages
     - subnets
     - transitgatewayattachments
     - transitgatewayroutetables

@@ -25,7 +25,6 @@ from juneau.cli.kubectl import (
     encryption_checks,
     encryption_warning,
     node_comparison,
-    package_confinement,
     pod_checks,
     preflight_events,
     system_pod_checks,
@@ -235,7 +234,6 @@ def audit(
         *open_vpc_notes,
     ]
     facts += cni_facts
-    facts += package_confinement.confinement_warnings(cluster)
     facts += preflight_events.init_image_warnings(cluster)
     facts += api_server_backends.reachability_notes(cluster, cluster.objects.all(Service))
     facts += object_report.almost_full_warnings(cluster)

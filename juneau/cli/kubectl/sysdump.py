@@ -113,6 +113,10 @@ def without_secrets(item: dict[str, Any]) -> dict[str, Any]:
             | _pick_in_list(status, "conditions", "type status reason")
             | _pick_in_list(status, "containerStatuses", "name ready restartCount imageID")
         )
+    elif item["kind"] == "ServicePackage":  # its variables, files and defaults are free text
+        item["spec"] = spec | _pick_in_list(
+            spec, "services", "name offset linkLocalAddress disabledByDefault"
+        )
     elif spec.get("virtualServices"):  # a Vpc or Subnet, whose services may have passwords in their settings
         services = {
             name: _redact_settings(name, settings) for name, settings in spec["virtualServices"].items()

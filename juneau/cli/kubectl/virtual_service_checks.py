@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -9,9 +10,10 @@ from juneau.cli.kubectl import condition_findings
 from juneau.cli.kubectl.cluster_client import DAEMON, SYSTEM, Cluster
 from juneau.cli.kubectl.findings_report import Fact, Finding
 from juneau.control.api.addresses.service_problems import SERVICE_WITHOUT_ADDRESS
+from juneau.control.api.admission import service_packages
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED
 from juneau.control.api.conversion.recorded_addresses import record_of
-from juneau.control.api.resources import CoreCondition, DNSZone, Pod, Subnet, Vpc, VpcEndpoint
+from juneau.control.api.resources import CoreCondition, DNSZone, Pod, ServicePackage, Subnet, Vpc, VpcEndpoint
 from juneau.control.api.resources.core import PACKAGE_CONDITION
 from juneau.model.dns_aliases import aliases_of
 from juneau.model.domain_patterns import patterns_matching
@@ -106,7 +108,19 @@ def check_packages_on_node(cluster: Cluster, node: str) -> Iterator[Finding]:
     for package, condition in _package_conditions(daemon):
         if condition.status == "False":
             cause = f"package {package} on node {node}: {condition.message}"
-            yield Finding(cause, f"kubectl logs -n {SYSTEM} {daemon.name}")
+            declared = cluster.get(ServicePackage, package)
+            pods = (
+                f"-n {declared.spec.namespace} -l app={package}"
+                if declared
+                else f"-n {SYSTEM} -l app={DAEMON}"
+            )
+            yield Finding(cause, f"kubectl get pods {pods} -o wide, and read the log of those on {node}")
+
+
+def check_package(cluster: Cluster, package: ServicePackage) -> Iterator[Finding]:
+    """Yield a finding if a package's namespace has lost what admission has required of it."""
+    for refusal in service_packages.check_namespace(cluster.objects, package):
+        yield Finding(f"{package}: {refusal.cause}", refusal.hint)
 
 
 def package_version_facts(cluster: Cluster) -> Iterator[Fact]:
@@ -117,7 +131,8 @@ def package_version_facts(cluster: Cluster) -> Iterator[Fact]:
             continue
         for package, condition in _package_conditions(daemon):
             if condition.status != "False":  # the package has not failed, so the message names its version
-                nodes_by_version.setdefault((package, condition.message), set()).add(daemon.spec.node_name)
+                message = re.sub(r" in Pod \S+", "", condition.message)  # each node has another one
+                nodes_by_version.setdefault((package, message), set()).add(daemon.spec.node_name)
     for (package, message), names in sorted(nodes_by_version.items()):
         more = f" and {len(names) - _MAX_NAMED_NODES} more nodes" if len(names) > _MAX_NAMED_NODES else ""
         yield "package", f"{package}: {message} on {', '.join(sorted(names)[:_MAX_NAMED_NODES])}{more}"

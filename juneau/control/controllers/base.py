@@ -27,6 +27,7 @@ from juneau.control.api.resources import (
     R,
     Resource,
     ResourceReference,
+    ServicePackage,
 )
 from juneau.control.api.resources.meta import ALLOCATED
 from juneau.control.api.resources.vpc import CALLER_RANGE
@@ -75,7 +76,7 @@ class Controller(Generic[R]):
 
     def __init__(self, store: Store, informer: Informer, installation: Installation) -> None:
         self.store = store
-        self.installation = installation
+        self._installation = installation
         self._informer = informer
         self._refusal_causes: dict[Key, frozenset[Key]] = {}
         """For the key of each object that was reported as violating an admission rule, the keys of the
@@ -96,6 +97,10 @@ class Controller(Generic[R]):
     @property
     def objects(self) -> Objects:
         return self._informer.objects
+
+    @property
+    def installation(self) -> Installation:
+        return self._installation.with_packages(self.objects.all(ServicePackage))
 
     @property
     def field_manager(self) -> str:

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from ipaddress import IPv4Address, IPv4Network, collapse_addresses
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, collapse_addresses
 from typing import Final, Literal, NamedTuple
 
 from juneau.linux import netlink_dumps
@@ -106,6 +106,9 @@ class Rules:
     """
     pairs: Mapping[str, Collection[tuple[IPv4Address, IPv4Address]]] = field(default_factory=dict)
     """The sets of two concatenated addresses. An anonymous one would get the metadata that crashes nft."""
+    ipv6_sets: Mapping[str, Collection[IPv6Address]] = field(default_factory=dict)
+    keeps_elements: bool = False
+    """Whether the sets keep the elements that they have in the kernel, besides the given ones."""
 
     def __add__(self, other: Rules) -> Rules:
         """Join rules of one table."""
@@ -115,7 +118,8 @@ class Rules:
         counters = (*self.counters, *other.counters)
         declared = {**self.declared, **other.declared}
         pairs = {**self.pairs, **other.pairs}
-        return Rules(self.table, chains, sets, ranges, counters, declared, pairs)
+        ipv6_sets = {**self.ipv6_sets, **other.ipv6_sets}
+        return Rules(self.table, chains, sets, ranges, counters, declared, pairs, ipv6_sets)
 
     def write(self) -> None:
         """Replace these chains and sets in one transaction. Raises PlaneError.
@@ -141,7 +145,8 @@ class Rules:
         found = Counter(rule.attributes()[_CHAIN_OR_SET] for rule in self.table.dump(_GET_RULES, {}))
         if any(found[netlink_dumps.text(chain.name)] < len(chain.rules) for chain in self.chains):
             return False
-        filled = [name for name, addresses in {**self.sets, **self.ranges, **self.pairs}.items() if addresses]
+        all_sets = {**self.sets, **self.ranges, **self.pairs, **self.ipv6_sets}
+        filled = [name for name, addresses in all_sets.items() if addresses]
         return all(self._has_elements(name) for name in filled)
 
     def _has_elements(self, name: str) -> bool:
@@ -165,6 +170,8 @@ class Rules:
             yield f"flush chain {self.table} {chain.name}"
         for name, addresses in self.sets.items():
             yield from self._set(name, "ip daddr", sorted(addresses))
+        for name, ipv6_addresses in self.ipv6_sets.items():
+            yield from self._set(name, "ip6 daddr", sorted(ipv6_addresses))
         for name, ranges in self.ranges.items():
             yield from self._set(name, "ip daddr; flags interval", list(collapse_addresses(ranges)))
         for name, pairs in self.pairs.items():
@@ -178,7 +185,9 @@ class Rules:
 
     def _set(self, name: str, of_type: str, elements: Sequence[object]) -> Iterator[str]:
         add = f"add set {self.table} {name} {{ typeof {of_type}; }}"
-        yield from (add, f"delete set {self.table} {name}", add)  # the kernel may have it with other types
+        yield add
+        if not self.keeps_elements:
+            yield from (f"delete set {self.table} {name}", add)  # the kernel may have it with other types
         if elements:
             yield f"add element {self.table} {name} {{ {', '.join(map(str, elements))} }}"
 

@@ -42,6 +42,7 @@ class Check(StrEnum):
     """
 
     WORKERS = "workers"
+    WORKER_PODS = "worker pods"
     BYPASS = "bypass"
     ORDER = "order"
     LINK = "link"

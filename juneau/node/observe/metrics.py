@@ -98,12 +98,16 @@ def _of_node(counted: NodeCounters, health: Health) -> Iterator[Family]:
 def _of_worker_limits(node: Node) -> Iterator[Family]:
     used = {}
     limits = {}
+    attached = {}
     for worker in node.workers.third_party:
+        if worker.shown_launcher is not None:
+            attached[worker.name, worker.shown_launcher.version, worker.pod] = 1
         if worker.serving is not None:
             for usage in worker.serving.status.usage:
                 used[worker.name, usage.resource.value] = usage.used
                 limits[worker.name, usage.resource.value] = usage.limit
 
+    yield Family("worker_info", "Always 1.", ("worker", "version", "worker_pod"), attached)
     labels = ("worker", "resource")
     yield Family("worker_resource_used", "A worker's bytes of memory, threads and open files.", labels, used)
     yield Family("worker_resource_limit", "How much of a resource a worker may use.", labels, limits)

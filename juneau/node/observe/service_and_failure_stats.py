@@ -22,7 +22,7 @@ from juneau.node.observe.health import Health
 from juneau.services import http_metrics
 from juneau.services.metrics import Labels
 from juneau.supervision.cpu_aware_timeouts import cpu_seconds
-from juneau.worker_protocol.status import NOT_READY, Status
+from juneau.worker_protocol.status import NOT_READY, WORKER_POD, Status
 
 Row: TypeAlias = dict[str, Any]
 
@@ -111,9 +111,9 @@ async def services(node: Node, counted: NodeCounters | None) -> list[Row]:
         row["error"] = row["error"] or error
         if port:
             row["ports"].append(port)
-        reason = found.get(NOT_READY)
-        if reason:
-            row[NOT_READY] = str(reason)
+        for key in NOT_READY, WORKER_POD:
+            if found.get(key):
+                row[key] = str(found[key])
     return list(rows.values())
 
 

@@ -197,12 +197,11 @@ class NodeLock:
         if self._is_leaving:
             self.leave()
 
-    async def stand_by(self, on_replaced: Callable[[], None]) -> None:
+    async def stand_by(self) -> None:
         """Wait after a handover until the successor exits or announces that it will.
 
         If the successor has exited, this process holds the lock on return. After an announcement, the
         successor still holds it. A process that is itself about to exit ignores the announcement.
-        `on_replaced` is called when the successor's services answer.
         """
         seen_at = time.monotonic()
         while True:
@@ -215,8 +214,6 @@ class NodeLock:
                 seen_at = time.monotonic()
             if message == _LEAVING and not self._is_leaving:
                 return
-            if message == _SERVING:
-                on_replaced()
             if message in (_SERVING, b"") and self.replaced_at is None:
                 self.replaced_at = time.monotonic()
             await asyncio.sleep(_POLL_S)

@@ -19,7 +19,6 @@ import logging
 import socket
 import time
 from contextlib import ExitStack, suppress
-from functools import partial
 from math import isfinite
 from typing import Final, Literal
 
@@ -29,6 +28,7 @@ from juneau.node.workers.channel_to_worker import Streams
 from juneau.node.workers.metrics_reader import MetricsReader
 from juneau.node.workers.service_process_handle import ProcessHandle
 from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
+from juneau.node.workers.worker_state import WorkerState
 from juneau.node.workers.worker_taps import MOST_TAPS
 from juneau.packetplane import PlaneError
 from juneau.services.packages import ServicePackage, foreign_service_id
@@ -61,16 +61,21 @@ _OUTAGE_S: Final = 1.0
 """After this many seconds without a serving process, clients are refused. Until then, the TAP of a crashed
 process queues their packets for the next one.
 """
+_TAKEOVER_S: Final = 15.0
+"""The most seconds that a takeover from another daemon waits for a process to attach, or to fail. Until then,
+new DNS names do not resolve.
+"""
 _POLL_S: Final = 0.25
 _MOST_TIMES: Final = 1 << 20
 
 
-class _Launcher:
+class LauncherHandle:
     """The daemon's end of the connection to a launcher."""
 
     def __init__(self, link: socket.socket, hello: Hello) -> None:
         self.link = link
         self.name = "".join(filter(str.isprintable, hello.name[:253]))
+        self.version = "".join(filter(str.isprintable, hello.version[:64]))
         self.started = hello.started
         self.status = LauncherStatus()
         self.processes: dict[int, ProcessHandle] = {}
@@ -98,10 +103,10 @@ class AttachedWorker(Worker):
         """Whether the rules exist that confine a worker. No new process is attached without them."""
         self._settings = settings
         self._assignments.link_local = settings.link_local
-        self._launchers: list[_Launcher] = []
-        self._origins: dict[ProcessHandle, tuple[_Launcher, int]] = {}
+        self._launchers: list[LauncherHandle] = []
+        self._origins: dict[ProcessHandle, tuple[LauncherHandle, int]] = {}
         self._attachments = RateLimit(_ATTACHMENTS_PER_S, burst=(MOST_TAPS + MOST_LAUNCHERS) * 2)
-        self._waits_for_earlier = True
+        self.waits_for_earlier = True
         """Whether the addresses may still belong to a process that has served under an earlier daemon."""
 
     # Launchers
@@ -111,20 +116,31 @@ class AttachedWorker(Worker):
         while not self._attachments.take(time.monotonic()):  # noqa: ASYNC110 - it waits for a time
             await asyncio.sleep(self._attachments.wait_s(time.monotonic()))
 
-    def add_launcher(self, link: socket.socket, hello: Hello) -> None:
-        """Serve a launcher on a duplicate of `link`. Raises ValueError if it is refused."""
+    async def add_launcher(self, link: socket.socket, hello: Hello) -> None:
+        """Serve a launcher on a duplicate of `link`. Raises ValueError or PlaneError if it is refused."""
         if len(self._launchers) >= MOST_LAUNCHERS:
             raise ValueError(f"{len(self._launchers)} versions are attached already, which is the limit")
         if not isfinite(hello.started):
             raise ValueError(f"it was started at {hello.started}")
 
-        launcher = _Launcher(link.dup(), hello)
+        with ExitStack() as after_failure:
+            launcher = LauncherHandle(after_failure.enter_context(link.dup()), hello)
+            await self._admit(launcher)
+            after_failure.pop_all()
         self._launchers.append(launcher)
         self._on_launchers_changed()
         launcher.tell(("welcome", PROTOCOL, self._settings))
         self._tasks.start(self._listen_to(launcher))
 
-    async def _listen_to(self, launcher: _Launcher) -> None:
+    async def _admit(self, launcher: LauncherHandle) -> None:
+        """Prepare the node for a new launcher. Raises PlaneError to refuse it."""
+
+    async def _admit_process(self) -> None:
+        """Prepare the node for a new process. Raises PlaneError to refuse it."""
+        if not self.has_egress_rules:
+            raise PlaneError("the node cannot write the egress rules for workers (see its log)")
+
+    async def _listen_to(self, launcher: LauncherHandle) -> None:
         try:
             while True:
                 body, fds = await attachment.receive(launcher.link, most_fds=1)
@@ -146,7 +162,7 @@ class AttachedWorker(Worker):
                 process.channel.hang_up()
             self._on_launchers_changed()
 
-    async def _handle(self, launcher: _Launcher, message: FromLauncher | None, fds: list[int]) -> None:
+    async def _handle(self, launcher: LauncherHandle, message: FromLauncher | None, fds: list[int]) -> None:
         match message:
             case "attach", number, status:
                 await self.wait_for_turn()
@@ -171,11 +187,26 @@ class AttachedWorker(Worker):
         self._processes.notify()
 
     @property
-    def _newest_launcher(self) -> _Launcher | None:
+    def shown_launcher(self) -> LauncherHandle | None:
+        """That of the process that serves, or else the newest one."""
+        return self._origins[self.serving][0] if self.serving else self._newest_launcher
+
+    @property
+    def pod(self) -> str:
+        """The Pod of `shown_launcher` as NAMESPACE/NAME, or "" if there is none, as in a lab."""
+        return ""
+
+    async def state(self) -> WorkerState:
+        state = await self.diagnostics.state()
+        launcher = self.shown_launcher
+        return state._replace(version=launcher.version if launcher else "", pod=self.pod)
+
+    @property
+    def _newest_launcher(self) -> LauncherHandle | None:
         return max(self._launchers, key=lambda launcher: launcher.started, default=None)
 
     async def _attach(
-        self, launcher: _Launcher, number: int, status: ProcessStatus, queue: list[int]
+        self, launcher: LauncherHandle, number: int, status: ProcessStatus, queue: list[int]
     ) -> None:
         """Give a process its channel, and a TAP unless it has one. Raises PlaneError to refuse that."""
         if number in launcher.processes:
@@ -192,9 +223,8 @@ class AttachedWorker(Worker):
                     if earlier.tap_ifindex == ifindex:  # we have not noticed its end yet
                         earlier.channel.hang_up()
                         await asyncio.shield(earlier.closed)
-            elif not self.has_egress_rules:
-                raise PlaneError("the node cannot write the egress rules for workers (see its log)")
             else:
+                await self._admit_process()
                 tap = await self._taps.open([each.tap_ifindex for each in self._processes])
                 given_away.callback(tap.close)
                 ifindex, queues = tap.ifindex, tap.fds
@@ -220,7 +250,7 @@ class AttachedWorker(Worker):
 
     def _inherited_taps(self) -> set[int]:
         """Return the living TAPs to which an earlier daemon has pointed ports of this worker's services."""
-        if not self._waits_for_earlier:
+        if not self.waits_for_earlier:
             return set()
 
         # Only the code of a file knows its names. Until it has attached, any port may be its own.
@@ -285,11 +315,11 @@ class AttachedWorker(Worker):
 
     def _promote(self, process: ProcessHandle) -> None:
         # Without a process that could finish them, the earlier connections must reach one that resets them.
-        has_predecessor = self.serving is not None or self._waits_for_earlier
+        has_predecessor = self.serving is not None or self.waits_for_earlier
         self._assignments.before_move = (
             self._plane.handover.prepare_move if has_predecessor else lambda _: None
         )
-        self._waits_for_earlier = False
+        self.waits_for_earlier = False
         process.unready = ""
         launcher, _ = self._origins[process]
         if launcher is self._newest_launcher:
@@ -313,7 +343,7 @@ class AttachedWorker(Worker):
             self._refuse_without_launcher()
 
     def _refuse_without_launcher(self) -> None:
-        if not self._launchers and self.serving is None and self._may_serve and not self._waits_for_earlier:
+        if not self._launchers and self.serving is None and self._may_serve and not self.waits_for_earlier:
             self._refuse()
 
     async def _refuse_during_outage(self) -> None:
@@ -333,56 +363,51 @@ class AttachedWorker(Worker):
         super().begin_serving()
         self._tasks.start(self._run_trials())
 
+    def begin_alone(self) -> None:
+        """Begin to serve a package that has had no worker before, and so refuse its clients until one comes."""
+        self.waits_for_earlier = False
+        self.begin_serving()
+        self._refuse()
+
     async def wait_for_earlier(self, timeout_s: float | None = RECONNECT_S) -> None:
         """Wait while a process of an earlier daemon has the addresses and may still attach. If no process
         serves then, refuse the clients.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._inherited_taps():  # a TAP ends without an event
+                while self._may_serve and self._inherited_taps():  # a TAP ends without an event
                     await self._processes.until(lambda: self.serving, _POLL_S)
-        self._waits_for_earlier = False
+        self.waits_for_earlier = False
         self._choose()
-        if self.serving is None:
+        if self.serving is None and self._may_serve:
             self._plane.handover.drop_dead_ports()
             self._refuse()
 
-    def _is_newest(self, launcher: str) -> bool:
-        return (newest := self._newest_launcher) is not None and newest.name == launcher
+    async def why_not_take_over(self) -> str:
+        """Return why this daemon must not replace the running one, or "" if it may.
 
-    def _latest_of(self, launcher: str) -> ProcessHandle | None:
-        return next((each for each in self._processes if self._origins[each][0].name == launcher), None)
+        A process that has the addresses usually attaches at once. One of 0.13.0 never does, and ends with its
+        daemon, so a successor must be on its way.
+        """
 
-    def regression_of(self, launcher: str) -> str:
-        """Return why the version of this launcher must not take over, or "" if nothing has failed so far."""
-        problem = self.problem if self._is_newest(launcher) else ""
-        return problem or self._replacement.regression(self._latest_of(launcher))
+        def has_attached() -> bool:
+            inherited = self._inherited_taps()
+            return not inherited or any(process.tap_ifindex in inherited for process in self._processes)
 
-    async def wait_launched(self, launcher: str) -> int:
-        """Return the pid of this launcher's latest process, once it has one, or 0 if that has failed."""
-        pid = partial(self._pid_of, launcher)
-        await self._processes.until(lambda: pid() or self.regression_of(launcher))
-        return pid()
-
-    def _pid_of(self, launcher: str) -> int:
-        latest = self._latest_of(launcher)
-        return latest.status.pid if latest else 0
-
-    async def wait_decided(self, launcher: str) -> None:
-        """Wait until this launcher's latest process has started or failed wherever its predecessor serves."""
+        def failure() -> str:
+            regression = self._replacement.regression(self._processes.latest)
+            return (self.problem or regression) if self._launchers else ""
 
         def is_decided() -> bool:
-            latest = self._latest_of(launcher)
-            has_failed = self._is_newest(launcher) and self.problem
-            return bool(has_failed or (latest and not self._replacement.is_starting(latest)))
+            successor = self._processes.latest
+            return bool(
+                has_attached() or failure() or (successor and not self._replacement.is_starting(successor))
+            )
 
-        await self._processes.until(is_decided)
-
-    def is_served_by(self, launcher: str) -> bool:
-        return self.serving is not None and self._origins[self.serving][0].name == launcher
-
-    async def wait_served_by(self, launcher: str) -> None:
-        await self._processes.until(lambda: self.is_served_by(launcher))
+        await self._processes.until(is_decided, _TAKEOVER_S)
+        if has_attached():
+            return ""
+        return failure() if self._launchers else self.diagnostics.not_attached
 
     async def release(self) -> None:
         """Hang up, so that the launchers attach to the next daemon. Their processes serve meanwhile."""

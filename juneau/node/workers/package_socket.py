@@ -16,8 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from juneau.base.asyncio_helpers import BackgroundTasks
 from juneau.linux import unix_sockets
 from juneau.node.workers.attached_worker import AttachedWorker
+from juneau.packetplane import PlaneError
 from juneau.worker_protocol import attachment
 from juneau.worker_protocol.attachment import FROM_LAUNCHER, PROTOCOL, TO_LAUNCHER
 
@@ -25,6 +27,24 @@ log = logging.getLogger(__name__)
 
 _HELLO_S: Final = 5.0
 _RETRY_S: Final = 1.0
+
+
+class PackageSocket:
+    """Passes a package's launchers to its workers until `close`."""
+
+    def __init__(self, path: Path, workers: Sequence[AttachedWorker]) -> None:
+        """Raises PlaneError."""
+        self.workers = workers
+        try:
+            self._listener = listen(path)
+        except OSError as error:
+            raise PlaneError(f"listen for workers at {path}: {error.strerror}") from error
+        self._accepting = BackgroundTasks("attach workers")
+        self._accepting.start(accept_launchers(self._listener, workers))
+
+    async def close(self) -> None:
+        await self._accepting.cancel()
+        self._listener.close()
 
 
 def listen(path: Path) -> socket.socket:
@@ -75,9 +95,10 @@ async def _greet(link: socket.socket, workers: Sequence[AttachedWorker]) -> None
         case "hello", _, hello:
             worker = next((each for each in workers if each.shard == hello.shard), None)
             if worker is None:
+                attachment.send(link, TO_LAUNCHER.to_json(("workers", len(workers))))
                 raise ValueError(
                     f"the node expects {len(workers)} workers of the package, not {hello.shard.of}"
                 )
-            worker.add_launcher(link, hello)
+            await worker.add_launcher(link, hello)
         case _:
             raise ValueError("it has not said hello")

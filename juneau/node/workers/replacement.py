@@ -7,7 +7,8 @@ view of the cluster. Otherwise all of these conditions must hold too:
    back, or one broken tenant would block every upgrade. `service_starts` knows which starts a port needs.
 2. Each service that is ready in the old process is ready in the new one. For the same reason, reports for
    single VPCs count only if the service is ready in none (`StatusReport.unready`).
-3. Its launcher does not hold it back because of an outdated Secret.
+3. Its launcher does not hold it back because of an outdated Secret, and it has each service that its
+   ServicePackage declares, at the declared offset.
 4. It passes a trial: for `TRIAL_S`, it does not exit, and the other conditions stay true. A process that has
    served before needs no trial.
 
@@ -45,6 +46,8 @@ class Replacement:
         self._processes = processes
         self._plane = plane
         self._view = view
+        self.objection: Callable[[ProcessHandle], str] = lambda process: ""
+        """Returns why a process would not get the addresses that it needs, or ""."""
 
     async def passes_trial(self, process: ProcessHandle) -> bool:
         def has_failed() -> bool:
@@ -98,7 +101,7 @@ class Replacement:
     def _errors_of(self, process: ProcessHandle) -> str:
         """Return the errors of the services that fail in `process` but work in its predecessor, or ""."""
         incomplete = process.starts.needed_for(self._served_ports())
-        return _summary([each for each in incomplete if each is not IN_PROGRESS])
+        return self.objection(process) or _summary([each for each in incomplete if each is not IN_PROGRESS])
 
     def _served_ports(self) -> Iterator[ServedPort]:
         """Yield the service ports that work now, and that a new process must therefore serve too."""

@@ -55,6 +55,8 @@ class ProcessHandle:
         """What the process's parent has last said about it."""
         self.has_served = status.has_served
         self.services: list[str] | None = None
+        self.checksums: dict[str, dict[str, int]] | None = None
+        """Those of the declarations that it has derived from its code, by the name of the service."""
         self.requests: dict[Request, None] = {}
         """The virtual addresses and ports that the process requests now, as an ordered set. An address comes
         before its ports.
@@ -107,6 +109,8 @@ class ProcessHandle:
                 if self.services is not None:
                     raise ValueError("it has named its services already")
                 self.services = names[:_MOST_NAMES]
+            case "declaration", checksums:
+                self.checksums = checksums
             case "start", service_id, vpc_id, error, other_ports:
                 self.starts.update(service_id, vpc_id, error, other_ports)
         self.owner.on_progress(self)

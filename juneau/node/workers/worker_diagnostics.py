@@ -15,7 +15,7 @@ from juneau.node.workers.channel_to_worker import NoAnswer
 from juneau.node.workers.replacement import Replacement
 from juneau.node.workers.service_process_handle import ProcessHandle
 from juneau.node.workers.worker_processes import WorkerProcesses
-from juneau.node.workers.worker_state import WorkerState, version_of
+from juneau.node.workers.worker_state import WorkerState
 from juneau.packetplane.ifname_lookup import name_of
 from juneau.packetplane.io.tap import kernel_drops
 from juneau.services.packages import BUILT_IN, ServicePackage
@@ -44,14 +44,13 @@ class WorkerDiagnostics:
         """Whether anybody is there to start a process."""
         self._name = shard.worker_name(package.name)
         self.not_attached = f"worker {self._name} is not attached to this node"
-        self._package = package
+        self.package = package
         self._shard = shard
         self._processes = processes
         self._replacement = replacement
         self._assignments = assignments
         self._refusals = refusals
         self._events = events
-        self._version = version_of(package)
         self._exited_counters: Counters = {}
         """The counters of processes that have exited."""
 
@@ -127,7 +126,7 @@ class WorkerDiagnostics:
 
     async def state(self) -> WorkerState:
         """Return a snapshot of the worker's health, with the errors that its serving process reports now."""
-        package = self._package
+        package = self.package
         process = self._shown
         problem = self._processes.parent.problem
         rows = []
@@ -145,7 +144,6 @@ class WorkerDiagnostics:
 
         return WorkerState(
             normalized(package.name),
-            self._version,
             frozenset(package.names) | self._assignments.services,
             self._assignments.link_local,
             self._shard,
@@ -157,6 +155,7 @@ class WorkerDiagnostics:
             _column(rows, NOT_READY),
             self._processes.parent.reload_problem,
             self.is_attached,
+            self.new_version_problem if is_serving else "",
         )
 
     async def read_counters(self) -> Counters:

@@ -7,32 +7,11 @@ from ipaddress import IPv4Address
 from types import MappingProxyType
 from typing import NamedTuple
 
-from juneau.base.package_env import normalized
-from juneau.services import isolation
-from juneau.services.packages import ServicePackage
 from juneau.worker_protocol.shard import Shard
-
-
-def version_of(package: ServicePackage) -> str:
-    """Return the package's version, or "" if it is not installed.
-
-    Conflicts of its bundled libraries are appended in parentheses, so that they appear in each status
-    condition of the package.
-    """
-    installed = isolation.distributions().get(normalized(package.name)) if package.names else None
-    if installed is None:
-        return ""
-    version = installed.version
-    conflicts = [text for site in sorted(package.sites) for text in isolation.conflicts(site)]
-    if not conflicts:
-        return version
-    return f"{version} ({'; '.join(conflicts)})"
 
 
 class WorkerState(NamedTuple):
     package: str
-    version: str
-    """The package's version, or "" if it is a file rather than an installed package."""
     services: frozenset[str]
     link_local: Mapping[str, IPv4Address]
     shard: Shard
@@ -49,6 +28,25 @@ class WorkerState(NamedTuple):
     reload_problem: str = ""
     """Why the process with the changed Secret cannot replace the serving one, or ""."""
     is_attached: bool = True
+    new_version_problem: str = ""
+    """Why a newer process does not replace the serving one, or ""."""
+    version: str = ""
+    """The package's version, or "" if it is a file or no worker is attached."""
+    pod: str = ""
+    """The worker's Pod as NAMESPACE/NAME, or "" if it has none."""
+    difference: str = ""
+    """How the serving code differs from the package's declaration, or ""."""
+
+    @property
+    def advice(self) -> str:
+        """Where to look for the cause of a problem."""
+        if self.pod:
+            return "kubectl logs -n {} {}".format(*self.pod.split("/", 1))
+        return (
+            "see the log of the node's daemon"
+            if self.is_attached
+            else "see the Pods of its package's DaemonSet"
+        )
 
     def why_not(self, service: str, vpc_id: int, subnet: str) -> str:
         """Return why a service does not answer in a Subnet. Return "" if no problem is known, or this worker

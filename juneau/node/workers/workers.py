@@ -1,7 +1,8 @@
 """All processes of a node that run services: the workers, and that of the built-in services.
 
-A worker runs the services of one third-party package, and attaches to the daemon. In a takeover, as during an
-upgrade, this daemon starts beside the running daemon, and replaces it only if its own services start.
+A worker runs the services of one third-party package, and attaches to the daemon. A cluster declares its
+packages as ServicePackages, and a lab names them at the start. In a takeover, as during an upgrade, this
+daemon starts beside the running daemon, and replaces it only if no service is lost.
 """
 
 from __future__ import annotations
@@ -9,38 +10,44 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from juneau.base.asyncio_helpers import BackgroundTasks, attempt, first_of, in_thread
+from juneau.base.asyncio_helpers import BackgroundTasks, attempt, first_of, in_thread, postponed
 from juneau.base.backoff import RESTARTS
 from juneau.model.cluster import ClusterView, Item, Subnet
 from juneau.model.flow_reports import FlowReports
 from juneau.model.pod_identity import PodIdentity
+from juneau.model.policy import API_SERVER
+from juneau.model.service_declaration import DeclaredPackage
 from juneau.model.tenant_trust import Tenancy
 from juneau.node.address_table import AddressTable
 from juneau.node.networking.netns import run_inside
 from juneau.node.networking.nftables import Rules
 from juneau.node.networking.rule_keeper import Check, KeptRules, RuleKeeper
-from juneau.node.workers import built_in_lifecycle, egress_rules, package_socket
+from juneau.node.workers import built_in_lifecycle, egress_rules
 from juneau.node.workers.attached_worker import RECONNECT_S, AttachedWorker
 from juneau.node.workers.built_in_lifecycle import BuiltInWorker
 from juneau.node.workers.channel_to_worker import CaptureSink, NoAnswer
+from juneau.node.workers.declared_worker import DeclaredWorker
+from juneau.node.workers.package_socket import PackageSocket
+from juneau.node.workers.pod_confinement import PodConfinement
 from juneau.node.workers.worker_lifecycle import Worker, WorkerContext
 from juneau.node.workers.worker_state import WorkerState
 from juneau.packetplane import PlaneError
 from juneau.packetplane.plane import PacketPlane
 from juneau.services.packages import BUILT_IN, ServicePackage
 from juneau.supervision import nameservers
-from juneau.supervision.cpu_aware_timeouts import sleep_for
 from juneau.supervision.settings import WorkerSettings
 from juneau.worker_protocol import messages
 from juneau.worker_protocol.attachment import NodeSettings, socket_paths
 from juneau.worker_protocol.pod_identities import PodIdentities
+from juneau.worker_protocol.shard import Shard
+from juneau.worker_protocol.status import WORKER_POD
 from juneau.worker_protocol.worker_metrics import Counters, sum_of, with_worker_name
 
 log = logging.getLogger(__name__)
@@ -48,14 +55,7 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 _VERIFY_S: Final = 300.0
-_WORKERS_S: Final = 3.0
-"""How many seconds a takeover from another daemon waits for third-party workers to start, before the built-in
-services take over without them. Until then, new DNS names do not resolve.
-
-A worker's time on the run queue does not count, so on a busy node the wait may last up to 30 s.
-"""
-_LAUNCH_S: Final = 10.0
-"""How many seconds a takeover waits before that, for `juneau worker` to launch their processes."""
+_LOG_AFTER_S: Final = 3.0
 _FIRST_START_S: Final = 30.0
 """The most seconds that a new Pod waits for the built-in services of a daemon that has just started."""
 _NEEDED_FOR_TAKEOVER: Final = (Check.FIREWALL, Check.WORKERS)
@@ -76,8 +76,11 @@ class Workers:
         view: Callable[[], ClusterView],
         identities: PodIdentities,
         keeper: RuleKeeper,
+        host_netns: Path | None = None,
     ) -> None:
-        """Prepare for the processes that run services. None is started or attached before `start`."""
+        """Prepare for the processes that run services. None is started or attached before `start`.
+        `host_netns` is the node's network namespace, or None for the current one.
+        """
         self._plane = plane
         self.flow_reports = FlowReports()
         """The flow log records that were fetched from the built-in services, and are not written yet."""
@@ -90,20 +93,25 @@ class Workers:
         self.built_in: BuiltInWorker | None = None
         """The worker of the built-in services, or None before `start`."""
         self.third_party: list[AttachedWorker] = []
-        self._own_launcher = ""
-        self._listeners = ExitStack()
-        self._tasks = BackgroundTasks("attach workers")
+        self._sockets: dict[Path, PackageSocket] = {}
+        self._directory_of_sockets: Path | None = None
+        """None unless the daemon listens for workers."""
+        self._declared: dict[str, DeclaredPackage] = {}
+        """The ServicePackages that have workers, as they were last applied."""
+        self._pods = PodConfinement(plane.settings, host_netns, keeper)
+        self._has_begun_serving = False
+        self._watcher: CaptureSink | None = None
+        self._tasks = BackgroundTasks("wait for earlier workers")
         self._synced = asyncio.Event()
         self._activation: asyncio.Task[None] | None = None
         self._owners: dict[str, str] = {}
         """The name of the package that owns each service, by service name."""
 
         self.rules: Rules | None = None
-        """The nftables rules that block workers' access to the node, or None if they have not been written.
-        """
+        """The egress rules for a lab's workers, or None if they have not been written."""
         self._keeper = keeper
         self._kept_rules: KeptRules | None = None
-        """None if the node has no third-party package, and so needs no rules."""
+        """None unless this is a lab with third-party packages."""
         self.netns: Path | None = None
         self._cluster_ips: IPv4Network | None = None
         self._named_dns: IPv4Address | None = None
@@ -120,10 +128,9 @@ class Workers:
         earlier: Workers | None = None,
         is_takeover: bool = False,
         cluster_ips: IPv4Network | None = None,
-        own_launcher: str = "",
     ) -> None:
-        """Start the process of the built-in services, and listen for the workers of each package. Raises
-        PlaneError if a socket cannot be made.
+        """Start the process of the built-in services, and listen for the workers of a lab's `packages`.
+        Raises PlaneError if a socket cannot be made.
 
         The processes get traffic only after `sync` has sent them the cluster's objects.
 
@@ -135,16 +142,11 @@ class Workers:
 
         `cluster_ips` is a Service CIDR that workers may reach. It applies only if they run in the network
         namespace `settings.netns`, as in a local lab.
-
-        `own_launcher` is the name of the `juneau worker` that is a part of this daemon's release, if there is
-        one. The daemon's start includes that of its workers. No other worker delays it.
         """
-        self._own_launcher = own_launcher
         self.netns = settings.netns
         self._cluster_ips = cluster_ips if settings.netns else None
         self._named_dns = settings.cluster_dns
-        for problem in settings.options.problems(packages):
-            log.error("%s", problem)
+        self._directory_of_sockets = settings.sockets
 
         built_in_package = settings.built_in
         if built_in_package is not None:
@@ -158,33 +160,86 @@ class Workers:
             await self._keep_rules()
         paths = socket_paths(settings.sockets, [package.name for package in packages])
         for package, path in zip(packages, paths, strict=True):
-            self._listen(package, path, settings, settings.options.exports_metrics(package, packages))
+            of_node = self._node_settings(settings.options.addresses)
+            exports_metrics = settings.options.exports_metrics(package, packages)
+            workers = [
+                AttachedWorker(package, shard, self._context, of_node, exports_metrics=exports_metrics)
+                for shard in settings.options.shards_of(package)
+            ]
+            for worker in workers:
+                worker.has_egress_rules = self.rules is not None
+            self._listen(path, workers)
 
         if self._workers:
             # Once a replaced process is gone, reset the connections that clients still have with it.
             self._plane.handover.on_drained = self._wake_clients
             self._activation = asyncio.create_task(self._activate(is_takeover), name="activate the services")
 
-    def _listen(
-        self, package: ServicePackage, path: Path, settings: WorkerSettings, exports_metrics: bool
-    ) -> None:
+    def _node_settings(self, link_local: Mapping[str, IPv4Address]) -> NodeSettings:
         plane = self._plane.settings
-        of_node = NodeSettings(
-            plane.mtu, plane.offload, plane.busy_poll_us, plane.slow_send_us, dict(settings.options.addresses)
+        return NodeSettings(
+            plane.mtu, plane.offload, plane.busy_poll_us, plane.slow_send_us, dict(link_local)
         )
+
+    def _listen(self, path: Path, workers: Sequence[AttachedWorker]) -> None:
+        self._sockets[path] = PackageSocket(path, workers)
+        self.third_party = [*self.third_party, *workers]
+        self._workers = [*self._workers, *workers]
+
+    # ServicePackages
+
+    async def follow_packages(self) -> None:
+        """Add, change and remove workers as the view's ServicePackages say. Raises PlaneError."""
+        if self._directory_of_sockets is None:
+            return
+        wanted: dict[str, DeclaredPackage] = dict(self._context.view().all(DeclaredPackage))
+        errors: list[PlaneError] = []
+        for name in sorted({*self._declared, *wanted}):
+            if self._declared.get(name) != wanted.get(name):
+                [path] = socket_paths(self._directory_of_sockets, [name])
+                with postponed(PlaneError, errors):
+                    await self._follow_package(path, self._declared.get(name), wanted.get(name))
+        if errors:
+            raise errors[0]
+
+    async def _follow_package(
+        self, path: Path, old: DeclaredPackage | None, new: DeclaredPackage | None
+    ) -> None:
+        if old and new and (old.workers, old.link_local) == (new.workers, new.link_local):
+            for worker in self._sockets[path].workers:
+                assert isinstance(worker, DeclaredWorker)
+                await worker.redeclare(new)
+            self._declared[new.name] = new
+            return
+
+        if old:
+            del self._declared[old.name]
+            await self._remove_workers(self._sockets.pop(path), old.name)
+        if new and path not in self._sockets:  # otherwise a lab runs a package of that name
+            self._add_workers(path, new)
+
+    def _add_workers(self, path: Path, package: DeclaredPackage) -> None:
+        of_node = self._node_settings(package.link_local)
         workers = [
-            AttachedWorker(package, shard, self._context, of_node, exports_metrics=exports_metrics)
-            for shard in settings.options.shards_of(package)
+            DeclaredWorker(package, Shard(number, package.workers), self._context, of_node, self._pods)
+            for number in range(package.workers)
         ]
+        self._listen(path, workers)
+        self._declared[package.name] = package
         for worker in workers:
-            worker.has_egress_rules = self.rules is not None
-        self.third_party += workers
-        self._workers += workers
-        try:
-            listener = self._listeners.enter_context(package_socket.listen(path))
-        except OSError as error:
-            raise PlaneError(f"listen for workers at {path}: {error.strerror}") from error
-        self._tasks.start(package_socket.accept_launchers(listener, workers))
+            worker.observe(self._watcher)
+            if self._has_begun_serving:
+                worker.begin_alone()
+
+    async def _remove_workers(self, of_package: PackageSocket, package: str) -> None:
+        await of_package.close()
+        self.third_party = [worker for worker in self.third_party if worker not in of_package.workers]
+        self._workers = [worker for worker in self._workers if worker not in of_package.workers]
+        for worker in of_package.workers:
+            await worker.stop()
+        self._owners = {name: owner for name, owner in self._owners.items() if owner != package}
+
+    # Egress rules
 
     async def _keep_rules(self) -> None:
         plane = self._plane.settings
@@ -218,6 +273,8 @@ class Workers:
         """Rewrite the workers' egress firewall rules if the addresses of the cluster DNS have changed."""
         servers = nameservers.candidates(self._context.view(), self._named_dns)
         addresses = {server.address for server in servers}
+        api_server = self._context.view().services.get(API_SERVER)
+        await self._pods.allow(addresses, api_server.cluster_ip if api_server else None)
         if self._kept_rules is None or addresses == self._dns_addresses:
             return
 
@@ -231,6 +288,8 @@ class Workers:
             self._dns_updates.add(update)
             update.add_done_callback(self._dns_updates.discard)
 
+    # The daemon's own start and end
+
     async def _activate(self, is_takeover: bool) -> None:
         """Direct the services' traffic to the workers, once they have the cluster's objects.
 
@@ -243,29 +302,25 @@ class Workers:
                 raise TakeoverError(f"take over the node: {problem} (the running daemon goes on)")
 
         await self._synced.wait()
+        self._has_begun_serving = True
         for worker in self._workers:
             worker.begin_serving()
 
-        # In a takeover, the running daemon's workers serve for as long as our own cannot replace them.
-        timeout_s = None if is_takeover and self._own_launcher else RECONNECT_S
+        # A takeover is complete only when no address depends on the running daemon any more.
+        timeout_s = None if is_takeover else RECONNECT_S
         earlier = asyncio.gather(*(worker.wait_for_earlier(timeout_s) for worker in self.third_party))
-        starts = [self.built_in.wait_started()] if self.built_in else []
-        for worker in self._own_workers:
-            starts.append(worker.wait_served_by(self._own_launcher) if is_takeover else worker.wait_started())
-        started = asyncio.gather(*starts)
+        started = asyncio.gather(*([self.built_in.wait_started()] if self.built_in else []))
         self._tasks.start(self._drop_inherited_after(earlier, started))
 
-        # The logging never ends by itself: `first_of` cancels it when the wait for all workers is over.
-        await first_of(asyncio.shield(started), self._log_not_serving_forever())
+        # The logging never ends by itself: `first_of` cancels it when the wait is over.
+        for awaited in (started, earlier) if is_takeover else (started,):
+            await first_of(asyncio.shield(awaited), self._log_not_serving_forever())
 
     async def _drop_inherited_after(self, *waits: Awaitable[object]) -> None:
-        """Remove the previous daemon's map entries for addresses and ports that no worker has taken over."""
+        """Remove the previous daemon's map entries and rules for what no worker has taken over."""
         await asyncio.gather(*waits)
         self._plane.handover.drop_inherited()
-
-    @property
-    def _own_workers(self) -> list[AttachedWorker]:
-        return self.third_party if self._own_launcher else []
+        await self._pods.forget_earlier()
 
     async def _takeover_problem(self) -> str:
         """Wait for this daemon's services to start during a takeover. Return why they must not replace those
@@ -283,34 +338,25 @@ class Workers:
         except TimeoutError:
             return f"the built-in services have not started within {_VERIFY_S:g} s"
 
-        # A third-party worker gets a short time to fail. One that is merely slow does not stop the takeover.
-        await asyncio.gather(*map(self._wait_for_failure, self._own_workers))
-        regressions = [worker.regression_of(self._own_launcher) for worker in self._own_workers]
-        return "; ".join(filter(None, regressions))
-
-    async def _wait_for_failure(self, worker: AttachedWorker) -> None:
-        with suppress(TimeoutError):
-            pid = await asyncio.wait_for(worker.wait_launched(self._own_launcher), _LAUNCH_S)
-            # `sleep_for` is the timeout. It does not count the time in which the process waits for a CPU.
-            await first_of(worker.wait_decided(self._own_launcher), sleep_for(pid, _WORKERS_S))
+        of_workers = await asyncio.gather(*(worker.why_not_take_over() for worker in self.third_party))
+        return "; ".join(filter(None, of_workers))
 
     async def _log_not_serving_forever(self) -> None:
-        """Log why each worker does not serve yet, at growing intervals, until cancelled."""
-        delay = _WORKERS_S
+        """Log why each worker that is waited for does not serve yet, at growing intervals, until cancelled."""
+        delay = _LOG_AFTER_S
         while True:
             await asyncio.sleep(delay)
             delay = RESTARTS.after(delay)
-            waiting: list[Worker] = [
-                each for each in self._own_workers if not each.is_served_by(self._own_launcher)
-            ]
+            waiting: list[Worker] = [worker for worker in self.third_party if worker.waits_for_earlier]
             if self.built_in and not self.built_in.serving:
                 waiting.append(self.built_in)
             for worker in waiting:
                 log.info("the node is not ready: %s", worker.diagnostics.why_not_serving)
 
     async def wait_serving(self) -> None:
-        """Wait until each of our own processes has its addresses, or has failed once. Raises TakeoverError if
-        a check during a takeover shows that the running daemon should keep the node.
+        """Wait until the built-in services have their addresses, or have failed once. In a takeover, also
+        wait for the workers that replace those of the running daemon. Raises TakeoverError if a check during
+        a takeover shows that the running daemon should keep the node.
         """
         if self._activation is not None:
             await asyncio.shield(self._activation)
@@ -347,13 +393,16 @@ class Workers:
         daemon moves their addresses to its own processes.
         """
         await self._stop_listening()
+        self._pods.freeze()
         await asyncio.gather(*(worker.release() for worker in self._workers))
 
     async def _stop_listening(self) -> None:
         if self._activation is not None:
             self._activation.cancel()
+        self._directory_of_sockets = None
         await self._tasks.cancel()
-        self._listeners.close()
+        while self._sockets:
+            await self._sockets.popitem()[1].close()
 
     async def accepted_work(self) -> set[tuple[str, str]]:
         """Return the handlers and requests that run in the workers. Raises NoAnswer."""
@@ -365,6 +414,8 @@ class Workers:
         workers that go on running need.
         """
         await self._stop_listening()
+        if keep_rules:
+            self._pods.freeze()
         await asyncio.gather(*(attempt("stop a worker", worker.stop()) for worker in self._workers))
         await asyncio.gather(*self._dns_updates)  # or they would write the rules after their removal
 
@@ -391,6 +442,10 @@ class Workers:
         """
         self._prune_inherited()
         await self._allow_cluster_dns()  # first, because services resolve names when they start
+        try:
+            await self.follow_packages()
+        except PlaneError as error:  # the next resync tries again
+            log.error("%s", error)
         await asyncio.gather(*(worker.sync() for worker in self._workers))
         self._synced.set()
 
@@ -463,6 +518,7 @@ class Workers:
 
     def observe(self, watcher: CaptureSink | None) -> None:
         """Pass each packet of the workers' stacks to `watcher`, or stop doing so if it is None."""
+        self._watcher = watcher
         for worker in self._workers:
             worker.observe(watcher)
 
@@ -486,11 +542,16 @@ class Workers:
         def problem(worker: Worker, error: NoAnswer) -> list[Any]:
             return [{"service": worker.name, "vpc": "", "subnet": "", "address": "", "error": str(error)}]
 
-        return [row for rows in (await self._ask("status", problem)).values() for row in rows]
+        by_worker = await self._ask("status", problem)
+        for worker in self.third_party:
+            for row in by_worker.get(worker.name, ()) if worker.pod else ():
+                if isinstance(row, dict):  # third-party code may send anything
+                    row[WORKER_POD] = worker.pod
+        return [row for rows in by_worker.values() for row in rows]
 
     async def states(self) -> list[WorkerState]:
         """Return the state of each worker of third-party services."""
-        return await asyncio.gather(*(worker.diagnostics.state() for worker in self.third_party))
+        return await asyncio.gather(*(worker.state() for worker in self.third_party))
 
     async def _ask(self, what: str, instead: Callable[[Worker, NoAnswer], _T]) -> dict[str, list[Any] | _T]:
         async def rows(worker: Worker) -> list[Any] | _T:

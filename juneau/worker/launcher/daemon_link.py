@@ -32,7 +32,7 @@ _QUIET_S: Final = 1.0
 _QUIET_IN_LAB_S: Final = 60.0
 """A lab starts its workers before its daemon, which may have to compile its BPF programs."""
 _ADVICE: Final = {
-    errno.ENOENT: " (check --sockets, and that the daemon has a package of that name)",
+    errno.ENOENT: " (check that the cluster has this ServicePackage, or in a lab, --sockets)",
     errno.EACCES: " (only root can enter that directory, so mount the package's subdirectory elsewhere)",
 }
 
@@ -103,6 +103,9 @@ class DaemonLink:
                     continue
                 case "refused", _, reason if not self.is_attached:
                     self._log(f"the node daemon refuses it: {reason}")
+                    return
+                case "workers", _:  # a refusal follows, which needs no line in the log
+                    self._handle(message, fds)
                     return
                 case "welcome", _, _:
                     self.is_attached = True

@@ -63,6 +63,9 @@ class Launcher:
 
     def __init__(self, plan: WorkerPlan, hello: Hello, drain_s: float) -> None:
         self._plan = plan
+        self.has_served = False
+        self.wanted_workers = plan.shard.of
+        """The number of workers that the daemon expects of the package."""
         self._drain_s = drain_s
         self._daemon = DaemonLink(plan, hello, self._handle, self._on_lost)
         self._settings: NodeSettings | None = None
@@ -81,7 +84,6 @@ class Launcher:
         """The number of the process that is about to be launched, and the daemon's reply to its "attach"."""
         self._uncounted: Counter[str] = Counter()
         """The events that no daemon has been told yet."""
-        self._has_served = False
         self._launching = BackgroundTasks(f"launch worker {plan.name}")
         self._tasks = BackgroundTasks(f"worker {plan.name}")
 
@@ -91,9 +93,6 @@ class Launcher:
         if self._plan.watched_secret is not None:
             self._launching.start(self._secret.watch())
             self._launching.start(self._secret.hold_back_successors())
-
-    async def wait_serving(self) -> None:
-        await self._changes.until(lambda: self._has_served)
 
     # The daemon
 
@@ -110,6 +109,13 @@ class Launcher:
                 self._fail_launch(Refused(reason))
             case "regression", reason:
                 self._secret.regression = reason
+                if reason and self._plan.sandbox is None:  # otherwise its log is the daemon's
+                    log.error("worker %s does not take over: %s", self._plan.name, reason)
+            case "differs", difference:
+                if difference:
+                    log.warning("worker %s: %s", self._plan.name, difference)
+            case "workers", number:
+                self.wanted_workers = number
             case _, number, *_:
                 for process, launched in list(self._processes.items()):
                     if launched.number == number:
@@ -127,7 +133,7 @@ class Launcher:
             case "serving", _:
                 if self._plan.sandbox is None and not process.is_serving:  # otherwise its log is the daemon's
                     log.info("worker %s: it has the addresses of its services", self._plan.name)
-                process.is_serving = self._has_served = True
+                process.is_serving = self.has_served = True
                 self._processes[process].replaced_at = None
                 process.update(has_served=True)
                 if process is self._supervisor.latest:
@@ -276,12 +282,6 @@ class Launcher:
         self._changes.notify()
 
     # Ending
-
-    def on_replaced(self) -> None:
-        """Learn that another launcher's processes get the new clients, even if no daemon has said so."""
-        for process in list(self._processes):
-            self._on_replaced(process)
-        self._changes.notify()
 
     def _on_replaced(self, process: SupervisedProcess) -> None:
         launched = self._processes[process]

@@ -1,7 +1,7 @@
-"""Asks for a new process when a package's Secret has changed, with `serviceReloadOnSecret`.
+"""Asks for a new process when a package's Secret has changed, with `--reload-on-secret`.
 
 A deleted Secret starts no process, because an application might then fall back to a default key. Without that
-chart value, no directory is watched, and so the Secret never counts as changed or deleted.
+option, no directory is watched, and so the Secret never counts as changed or deleted.
 
 The launcher watches the Secret's files, because a blocked or failed process could not.
 """

@@ -32,7 +32,6 @@ from juneau.packetplane.maps.callers import CallerMap
 from juneau.packetplane.maps.dns_cache import SWEEP_SHARE, DnsCache
 from juneau.packetplane.maps.name_grants import NameGrantMaps
 from juneau.packetplane.periodic_job import BackgroundJob
-from juneau.services import isolation
 from juneau.services.framework import QuestionError, VirtualService
 from juneau.supervision.config import BuiltInConfig, WorkerConfig
 from juneau.supervision.control import Order
@@ -310,9 +309,8 @@ def main(config: WorkerConfig, parent: socket.socket, beat: Heartbeat) -> int:
 
     log_levels.configure()
     has_packages = bool(config.package.references)  # only a lab runs third-party packages here
-    sites = isolation.with_shared(config.package.sites) if has_packages else []
     assert config.sandbox is not None
-    sandbox.enter(config.sandbox, config.profile, sites)
+    sandbox.enter(config.sandbox, config.profile)
     prepare(config.sandbox.state_inside, patches_sockets=False)
     if has_packages:
         library_logs.limit_to_warnings(config.package.references)

@@ -31,7 +31,6 @@ from juneau.netstack.tcp.states import CLOSE_WAIT, ESTABLISHED
 from juneau.packetplane import Nic, ReturnPath
 from juneau.packetplane.io.dispatcher import Dispatcher
 from juneau.packetplane.io.sender import Sender, TapSender
-from juneau.services import isolation
 from juneau.services.framework import STATE_VARIABLE, VirtualService
 from juneau.supervision import control, nameservers
 from juneau.supervision.config import WorkerConfig
@@ -41,6 +40,7 @@ from juneau.supervision.settings import why_one_worker
 from juneau.worker import reload
 from juneau.worker.host.service_checks import ServiceError, check
 from juneau.worker.load import LoadError, load_package
+from juneau.worker.members import declaration_of
 from juneau.worker.process import forks, sandbox, service_runner
 from juneau.worker.process.resource_monitor import ResourceMonitor, measure
 from juneau.worker.process.service_runner import ServiceRunner
@@ -251,8 +251,7 @@ class WorkerProcess(ServiceRunner):
         if self._config.sandbox is None:
             return  # the process has the resolv.conf of its parent
         is_in_lab = self._config.sandbox.netns is not None
-        named = self._config.sandbox.cluster_dns
-        nameservers.COPY.set_cluster_dns(nameservers.cluster_dns(view, is_in_lab=is_in_lab, named=named))
+        nameservers.COPY.set_cluster_dns(nameservers.cluster_dns(view, is_in_lab=is_in_lab))
 
     def _new_sender(self, config: WorkerConfig) -> Sender:
         return TapSender(config.settings, self._counters, config.tap_fds[0])
@@ -341,15 +340,11 @@ def main(config: WorkerConfig, parent: socket.socket, beat: Heartbeat) -> int:
     if config.sandbox is None:
         sandbox.restrict()
     else:
-        sandbox.enter(config.sandbox, config.profile, isolation.with_shared(config.package.sites))
-    isolation.keep_only(config.package.sites)  # only now, so that root imports nothing from there
+        sandbox.enter(config.sandbox, config.profile)
     memory = MemoryLimit(config.memory_bytes, sandbox.PROCESSES)
     memory.install()
     package_env.set_variables(config.package.name)
     log_levels.set_levels()
-    for site in config.package.sites:
-        for conflict in isolation.conflicts(site):
-            log.warning("%s", conflict)
     faulthandler.enable()
     _start_processes_by_spawn()
     _unblock_sigint()
@@ -370,7 +365,10 @@ def main(config: WorkerConfig, parent: socket.socket, beat: Heartbeat) -> int:
         check(services)
         why = why_one_worker(services) if config.shard.number else ""
         if why:
-            raise ServiceError(f"{why} (remove the package from serviceWorkers)")
+            raise ServiceError(f"{why} (give the package one worker)")
+        checksums = (
+            None if config.sandbox else {each.name: declaration_of(each).checksums() for each in services}
+        )
     except (LoadError, ServiceError) as error:
         status = service_runner.report_problem(parent, error)
         if not config.reload:
@@ -385,6 +383,7 @@ def main(config: WorkerConfig, parent: socket.socket, beat: Heartbeat) -> int:
 
     async def serve() -> None:
         process = WorkerProcess(config, services)
+        process.checksums = checksums
         process.take_orders(parent)
         forks.separate_from_loop(process.own_descriptors)
         unscoped_sockets.watch(process.host.on_sent_to_node)

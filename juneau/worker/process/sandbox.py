@@ -12,12 +12,11 @@ import resource
 import shutil
 import signal
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from juneau.base import inherited_sites
 from juneau.linux import capabilities, mounts, namespaces, seccomp
 from juneau.linux.libc import libc
 from juneau.linux.parent_death import signal_at_end
@@ -50,13 +49,11 @@ FILES: Final = 4096
 """The most files that a worker may have open. Its sockets take ports of the node, which has about 28,000."""
 
 
-def enter(sandbox: Sandbox, profile: Profile, sites: Sequence[str] = ()) -> None:
-    """Confine the current process to the sandbox, for good. `sites` are the directories with the libraries of
-    its package. Raises OSError.
-    """
+def enter(sandbox: Sandbox, profile: Profile) -> None:
+    """Confine the current process to the sandbox, for good. Raises OSError."""
     os.umask(0o022)
     cwd = os.getcwd()
-    of_package = (*sandbox.sources, *sandbox.readable, *map(Path, sites))
+    of_package = (*sandbox.sources, *sandbox.readable)
     visible = shown(of_package)
     real_by_given = real_paths(of_package)
     if sandbox.netns is not None:
@@ -66,9 +63,6 @@ def enter(sandbox: Sandbox, profile: Profile, sites: Sequence[str] = ()) -> None
     _build(sandbox, visible, profile)
     os.chroot(sandbox.place)
     _add_links(real_by_given)  # only now, so that no link on the way leads out of the sandbox
-    if sites:
-        with suppress(OSError):  # the operator has made all of /etc visible, which is then read-only
-            Path(inherited_sites.FILE).write_text(":".join(sites))
     os.chdir(cwd if os.path.isdir(cwd) else "/")
     os.environ["HOME"] = _HOME
     for name in ("USER", "LOGNAME", "TMPDIR"):  # those of the daemon are wrong here

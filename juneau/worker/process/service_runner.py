@@ -129,6 +129,8 @@ class ServiceRunner:
         self._changes_applied = 0
         self._reads_tap = False
         self._names = [service.name for service in services]
+        self.checksums: dict[str, dict[str, int]] | None = None
+        """Those of the services' declarations, if the daemon may have a ServicePackage to compare."""
         self._answering: set[asyncio.Task[None]] = set()
         self._collector = MetricsCollector(Quota().share(config.shard.of))
 
@@ -280,6 +282,8 @@ class ServiceRunner:
         for task in self._answering:
             task.cancel()  # these answer requests of the previous daemon
 
+        if self.checksums is not None:
+            self._tell(("declaration", self.checksums))
         self._tell(("services", self._names))
         vips, ports = self.registry.bound()
         for vip in vips:

@@ -84,11 +84,11 @@ def _check_fixed_address(
     if holder is not None and holder.kind != "Subnet":
         return AddressProblem(f"{holder} had {address} before it", how_to_free(objects, holder), holder)
 
-    # During a rollout, the webhook may know a service before the controller does. Until then, IPAM may give
-    # the address to any new Pod.
+    # The webhook may know a service before the controller does. Until then, IPAM may give the address to any
+    # new Pod.
     if str(address) not in pool.spec.ip.excluded:
         cause = f"juneau's controller has not reserved {address} for it"
-        return AddressProblem(cause, "wait until the rollout of juneau has ended")
+        return AddressProblem(cause, "try again in a moment")
     return None
 
 

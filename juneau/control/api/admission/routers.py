@@ -13,7 +13,7 @@ from juneau.control.api.resources import ANNOTATION, Key, Resource, RouteTable, 
 from juneau.model.cluster import DEFAULT_VPC
 from juneau.model.policy import has_service_routing
 from juneau.model.routers import NEVER_ROUTED
-from juneau.model.virtual_service_settings import InvalidSettings, read
+from juneau.model.virtual_service_settings import InvalidSettings, servers_in
 
 
 def check_routes(table: RouteTable) -> Iterator[Refusal]:
@@ -135,7 +135,7 @@ def _configured_server_addresses(
         if not settings or service.settings is None:
             continue  # the owner has no settings for the service, or the service has none of its own
         try:
-            servers = read(service.settings, settings).named_servers()
+            servers = servers_in(service.settings, settings)
         except InvalidSettings:  # another rule reports that
             continue
         for field, host, _ in servers:

@@ -10,6 +10,7 @@ from juneau.control.api.cluster_settings import Installation
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.manifest.manifest_errors import did_you_mean
 from juneau.control.api.resources import Key, Subnet, Vpc
+from juneau.control.api.resources.meta import DNS_NAME
 from juneau.model.addressing import InstalledService
 from juneau.model.virtual_service_settings import InvalidSettings, ServiceSettings, long_lists, read
 
@@ -59,7 +60,8 @@ def check_subnet(
         for refusal in _check_service_settings(new, name, installation, inherited, settings):
             # A Vpc that is created later may supply the missing settings, so then the Subnet only waits.
             may_be_completed = vpc is None and name in services
-            yield refusal._replace(because=(Key("Vpc", new.spec.vpc),), waits=may_be_completed)
+            because = Key("Vpc", new.spec.vpc), *refusal.because
+            yield refusal._replace(because=because, waits=may_be_completed)
 
 
 def _services_by_name(installation: Installation) -> Mapping[str, InstalledService]:
@@ -91,11 +93,15 @@ def _check_service_settings(
         hint = did_you_mean(name, sorted(services))
         if installation.missing_service_hint:
             hint = f"{installation.missing_service_hint}; {hint}"
-        yield Refusal(f"{_FIELD}.{name}: no service of this name is installed", hint)
+        # A package usually has the name of its service, and may have been applied a moment ago.
+        cause = f"{_FIELD}.{name}: no service of this name is installed"
+        yield Refusal(cause, hint, because=(Key("ServicePackage", name),) if DNS_NAME.fullmatch(name) else ())
         return
     try:
         read(services[name].settings or ServiceSettings, *levels, tenancy=installation.tenancy)
     except InvalidSettings as error:
         hint = f"try: juneau explain {new.kind.lower()}.{_FIELD}.{name}"
+        if name in installation.declared_in:
+            hint = f"see the schema in: kubectl get servicepackage {installation.declared_in[name]} -o yaml"
         for field, cause in error.problems:
             yield Refusal(f"{'.'.join(filter(None, (_FIELD, name, field)))}: {cause}", hint)

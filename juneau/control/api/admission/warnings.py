@@ -20,6 +20,7 @@ from juneau.control.api.admission import (
     node_port_and_ingress,
     routed_subnets,
     routers,
+    service_packages,
     unserved_service_reasons,
     vpc_storage_keys,
 )
@@ -42,6 +43,7 @@ from juneau.control.api.resources import (
     Pod,
     Resource,
     Service,
+    ServicePackage,
     Subnet,
     Vpc,
 )
@@ -102,6 +104,8 @@ def _kind_specific_warnings(
             yield from _service_warnings(objects, written, mutated, old, installation)
         case _, ClusterNetworkPolicy():  # shortfalls are the parts of a policy that juneau does not honour
             yield from map(Refusal, cluster_policy_of(mutated).shortfalls)
+        case _, ServicePackage():
+            yield from service_packages.warnings(objects, mutated)
         case _, NetworkPolicy():
             yield from map(Refusal, unenforced_part_messages(mutated))
             yield from netpol_snat_warnings.warn_of_unmatched_clients(objects, mutated)

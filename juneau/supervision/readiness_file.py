@@ -1,6 +1,6 @@
-"""A file that tells exec probes whether the daemon is ready. In a handover, two daemons share the HTTP ports.
+"""A file that tells exec probes whether a node daemon or a worker is ready, without a port of its own.
 
-`flock -s -n -E 0 FILE false` succeeds while the daemon is ready. It tests a lock, because a lock, unlike a
+`flock -s -n -E 0 FILE false` succeeds while the program is ready. It tests a lock, because a lock, unlike a
 file, disappears with its process. The modification time shows that the event loop runs.
 """
 
@@ -17,11 +17,11 @@ _TOUCH_S: Final = 1.0
 
 class ReadinessFile:
     def __init__(self, path: Path | None) -> None:
-        """Open or create the file. `path` is None if nothing probes this daemon. Raises OSError."""
+        """Open or create the file. `path` is None if nothing probes this program. Raises OSError."""
         self._fd = None if path is None else os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
 
     def set(self, is_ready: bool) -> None:
-        """Lock the file if the daemon is ready, and unlock it otherwise. This blocks while a probe has the
+        """Lock the file if the program is ready, and unlock it otherwise. This blocks while a probe has the
         lock.
         """
         if self._fd is not None:
