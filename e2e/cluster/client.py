@@ -73,7 +73,10 @@ class Client:
         A command that waits gets its `--timeout` here.
         """
         program = [*self.enter, str(self.programs / "kubectl")]
-        if next(word for word in arguments if not word.startswith("-")) in _WAITING:
+        if (
+            next(word for word in arguments if not word.startswith("-")) in _WAITING
+            and "undo" not in arguments
+        ):
             arguments += (f"--timeout={_TIMEOUT_S}s",)
         return kubectl(program, self.kubeconfig, arguments, text=text, check=check).stdout
 

@@ -1,5 +1,4 @@
-# Chart values of `make kind-up`; those of VALUES override them. Each change of a package replaces all of juneau's Pods,
-# so these give up availability for a shorter rollout.
+# Chart values of `make kind-up`; those of VALUES override them. These give up availability for a shorter rollout.
 controller: {replicas: 1}
 webhook: {replicas: 1}
 # Not node.maxUnavailable: a rollout of several daemons at once can stall (docs/reference/cluster.md, "Rollouts").

@@ -12,7 +12,6 @@ import yaml
 
 from e2e.cluster.client import made_by
 from tests.docs.doc_blocks import block
-from tests.e2e import greeting_service
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod, service
 from tests.e2e.phases import Phase
@@ -34,7 +33,7 @@ def operated(cluster, image):
     cluster.load(folder / "operator.tar")
     cluster.load(folder / "postgresql.tar")
     install_operator(cluster, folder / "manifest.yaml")
-    install_juneau(cluster)
+    follow(cluster, "install")
     cluster.kubectl("rollout", "status", "-n=cnpg-system", "deployment")
 
     follow(cluster, "tenants", GUIDE)
@@ -46,11 +45,6 @@ def operated(cluster, image):
         client = {"name": "main", "image": "localhost/tools:1"}
         cluster.apply(pod("client", cluster.nodes[0].name, namespace, containers=[client]))
     return cluster
-
-
-def install_juneau(cluster):
-    without_packages = {name: {} for name in ("services", *greeting_service.VALUES)}
-    follow(cluster, "install", **without_packages)
 
 
 def install_operator(cluster, manifest):

@@ -30,6 +30,7 @@ from tests.e2e import (
     tenants,
 )
 from tests.e2e.doc_commands import VALUES_OF_PHASE, follow
+from tests.e2e.packages import Packages
 from tests.timing.waiting import wait_until_gone
 
 _PROJECT: Final = Path(__file__).parents[2]
@@ -123,24 +124,20 @@ def untouched(cluster: Client) -> set[str]:
 
 
 @pytest.fixture(scope="session")
+def packages(cluster: Client, tmp_path_factory: pytest.TempPathFactory) -> Packages:
+    return Packages(cluster, tmp_path_factory.mktemp("packages"))
+
+
+@pytest.fixture(scope="session")
 def juneau(
-    request: pytest.FixtureRequest,
-    cluster: Client,
-    image: Path,
-    untouched: set[str],
-    tmp_path_factory: pytest.TempPathFactory,
+    request: pytest.FixtureRequest, cluster: Client, image: Path, untouched: set[str], packages: Packages
 ) -> Client:
-    """Install juneau as docs/operate/install.md says, and with it a service from elsewhere."""
-    work = tmp_path_factory.mktemp("image")
-    cluster.load(
-        greeting_service.image(work)
-        if greeting_service.is_mounted(cluster)
-        else greeting_service.on_top_of(image, work)
-    )
+    """Install juneau as docs/operate/install.md says, and deploy a package of services."""
     subprocess.run([_PROJECT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
     began = time.monotonic()
     follow(cluster, "install")
     _say(request, f"juneau installed in {time.monotonic() - began:.0f} s")
+    packages.deploy("greeting", packages.build("greeting:1", greeting_service.FILES, "aiohttp"), "--state")
     return cluster
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import tempfile
 from collections.abc import Sequence
@@ -13,9 +14,15 @@ import yaml
 
 from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT, block, page_of_install
-from tests.e2e import greeting_service
+from tests.e2e.packages import RUN_IMAGE
 
 _PAGE: Final = "docs/operate/install.md"
+_DOCKER_RUN: Final = """docker() {{
+  while [[ $1 == run || $1 == -* ]]; do shift; done
+  {run} "$1" "run-$RANDOM$RANDOM" "${{@:2}}"
+}}
+"""
+"""The first node runs an image in the place of Docker."""
 VALUES_OF_PHASE: Final[dict[str, Any]] = {}
 """The chart values that the phase of the running test needs. conftest.py sets them."""
 
@@ -27,6 +34,7 @@ def follow(
     *,
     then: Sequence[str] = (),
     folder: Path | None = None,
+    env: dict[str, str] | None = None,
     **values: Any,
 ) -> str:
     """Run the commands after this marker as an administrator of the cluster, and return their output.
@@ -37,13 +45,12 @@ def follow(
     """
     page = page or page_of_install(marker)
     path = f"{cluster.programs}:{os.environ['PATH']}"
-    environment = os.environ | {"PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
+    environment = os.environ | {"PATH": path, "KUBECONFIG": str(cluster.kubeconfig)} | (env or {})
     script = f'helm() {{ "{ROOT}/scripts/helm" "$@"; }}\n'
+    script += _DOCKER_RUN.format(run=shlex.join([*map(str, cluster.nodes[0].enter), *RUN_IMAGE]))
     script += "".join(block(page, each, "sh") for each in (marker, *then))
     given = yaml.safe_load(block(_PAGE, "values", "yaml")) | {"initImage": "localhost/tools:1"}
-    given |= greeting_service.VALUES | VALUES_OF_PHASE
-    if greeting_service.is_mounted(cluster):
-        given["services"] = {"greeting": greeting_service.IMAGE}
+    given |= VALUES_OF_PHASE
     with tempfile.TemporaryDirectory() as temporary:
         folder = folder or Path(temporary)
         (folder / "values.yaml").write_text(yaml.safe_dump(given | values))
@@ -51,7 +58,7 @@ def follow(
             if not (folder / name).exists():
                 (folder / name).symlink_to(ROOT / name)
         done = subprocess.run(
-            [*cluster.enter, "bash", "-euxc", script], cwd=folder, env=environment,
+            [*cluster.enter, "bash", "-euxc", script], cwd=folder, env=environment, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=400, check=False,
         )  # fmt: skip
     if done.returncode:

@@ -13,9 +13,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
+from tests.e2e import images, node_state
+from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours
+from tests.timing.waiting import wait_until_gone
 
 EARLIER: Final = "b10f6cf2084695c9fdd318bb5e2f45096a5ef555"
 _BUILD: Final = "import sys, pathlib, juneau.packetplane.bpf.loader as l; l.build(pathlib.Path(sys.argv[1]))"
@@ -40,6 +45,32 @@ def _declare_services(source: Path) -> None:
     (info := source / "juneau.egg-info").mkdir()
     (info / "PKG-INFO").write_text(f"Name: {project['name']}\n")
     (info / "entry_points.txt").write_text(f"[juneau.services]\n{points}")
+
+
+@pytest.fixture
+def install_earlier(cluster, earlier_image, untouched, tmp_path):
+    """Yield a function that installs the earlier release with some values. Afterwards, remove juneau, and the
+    tenants ada and bob.
+    """
+    source = tmp_path / "source"
+    check_out(source)
+    images.tag_tools(cluster, images.PYTHON)
+    subprocess.run([ROOT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
+    yield partial(follow, cluster, "install", folder=source, image={"repository": "juneau", "tag": "earlier"})
+    for name in ("ada", "bob"):
+        cluster.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
+    cluster.kubectl("delete", "namespaces", "--ignore-not-found", "ada", "bob", "juneau-tenants")
+    follow(cluster, "remove")
+    follow(cluster, "purge")
+    for node in cluster.nodes:  # 0.13.0 cannot remove this; see "What a removal leaves" in the manual
+        node.run("sh", "-c", "cd /run; rm -rf juneau/workers; test ! -e juneau || rmdir juneau")
+    wait_until_gone(lambda: node_state.read(cluster) ^ untouched)
+
+
+def wait_for_one_release(cluster: Client) -> None:
+    wait_for_rollouts(cluster)
+    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
+    wait_until_gone(lambda: cluster.kubectl("get", "pods", "-n=juneau-system", deleted))
 
 
 def wait_for_new_controllers(cluster: Client) -> None:

@@ -1,26 +1,16 @@
-"""Services that are not part of juneau, as installed packages: a greeting, and examples/broker."""
+"""The package of services that the fixture `juneau` deploys: a greeting and a website."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Final
 
-from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
-from tests.e2e import images
+from tests.e2e.packages import distribution
 
-IMAGE: Final = "localhost/greeting:1"
 PORT: Final = 7000
 SAMPLE_PORT: Final = 7001
 """Of two servers from tests/servers, one for TCP and one for UDP."""
 COUNT_PORT: Final = 7002
-BROKER_ADDRESS: Final = "169.254.200.1"
-BROKER_SECRET: Final = "broker-keys"
-VALUES: Final = {
-    "serviceState": {"greeting": True},
-    "serviceSecrets": {"broker": BROKER_SECRET},
-    "serviceAddresses": {"broker": BROKER_ADDRESS},
-}
 _MODULE: Final = f"""
 import asyncio, os
 
@@ -77,38 +67,9 @@ class Website(VpcService, app=app):
     async def start(self):
         pass
 """
-_FILES: Final = {
+FILES: Final = {
     "website.py": _WEB_MODULE,
     "greeting.py": _MODULE,
     "plain_servers.py": (ROOT / "tests/servers/plain_servers.py").read_text(),
-    "greeting-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: greeting\nVersion: 1.0\n",
-    "greeting-1.0.dist-info/entry_points.txt": (
-        "[juneau.services]\ngreeting = greeting:Greeting\nwebsite = website:Website\n"
-    ),
-    "broker.py": (ROOT / "examples/broker/broker.py").read_text(),
-    "broker-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: broker\nVersion: 1.0\n",
-    "broker-1.0.dist-info/entry_points.txt": "[juneau.services]\nbroker = broker:Broker\n",
+    **distribution("greeting", "1.0", greeting="greeting:Greeting", website="website:Website"),
 }
-
-
-def is_mounted(cluster: Client) -> bool:
-    """Return whether Kubernetes has volumes that are images."""
-    return cluster.version >= (1, 35)
-
-
-def image(work: Path) -> Path:
-    """Return an image with only the package, in the folder `work`."""
-    _write(work / "greeting")
-    return images.pack(IMAGE, work / "greeting")
-
-
-def on_top_of(juneau: Path, work: Path, name: str = "") -> Path:
-    """Return juneau's image with the package, by default under the same name."""
-    _write(work / "greeting/opt/juneau/services/greeting")
-    return images.pack(name or images.manifest(juneau)[0], work / "greeting", *images.layers(juneau, work))
-
-
-def _write(folder: Path) -> None:
-    for name, text in _FILES.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)

@@ -20,10 +20,15 @@ _PACK: Final = ROOT / "scripts" / "oci_archive.py"
 
 def pack(name: str, folder: Path, *below: Path) -> Path:
     """Return the archive of an image that has the content of `folder` on top of the layers `below`."""
-    layer, image = folder.with_suffix(".tar.gz"), folder.with_suffix(".tar")
-    subprocess.run([_PACK, "layer", folder, layer], check=True)
-    subprocess.run([_PACK, "image", image, name, *below, layer], check=True)
+    image = folder.with_suffix(".tar")
+    subprocess.run([_PACK, "image", image, name, *below, layer(folder)], check=True)
     return image
+
+
+def layer(folder: Path) -> Path:
+    archive = folder.with_suffix(".tar.gz")
+    subprocess.run([_PACK, "layer", folder, archive], check=True)
+    return archive
 
 
 def tools_with(name: str, folder: Path, *programs: str, directories: Sequence[str] = ()) -> Path:

@@ -1,4 +1,4 @@
-"""Ten upgrades under load, while the workers are paused at random moments. It runs only if it is named:
+"""Ten releases under load, while the workers are paused at random moments. It runs only if it is named:
 
 make e2e CLUSTERS=1 E2E=tests/e2e/paused_upgrades_suite.py
 """
@@ -15,7 +15,7 @@ import pytest
 
 from juneau.linux import process_stat
 from tests.e2e import loaded_applications
-from tests.e2e.loaded_applications import upgrade_under_load
+from tests.e2e.loaded_applications import release_under_load
 from tests.e2e.phases import Phase
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
@@ -73,12 +73,14 @@ def pause_at_random(first_pid, must_end):
 
 
 @pytest.mark.parametrize("release", range(2, 12))
-def test_an_upgrade_with_paused_workers_fails_no_request(deployed, say, release):
+def test_a_release_with_paused_workers_fails_no_request(deployed, packages, say, release):
+    both_at_once = '{"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": 2}}}}'
+    deployed.kubectl("patch", "daemonset/three", "-n=three", f"--patch={both_at_once}")
     must_end = threading.Event()
     with ThreadPoolExecutor(len(deployed.nodes)) as pool:
         try:
             pausing = [pool.submit(pause_at_random, node.pid, must_end) for node in deployed.nodes]
-            upgrade_under_load(deployed, say, release, node={"maxUnavailable": 2})  # both at once
+            release_under_load(packages, say, release)
         finally:
             must_end.set()
             pauses = [each.result() for each in pausing]

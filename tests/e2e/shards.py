@@ -25,11 +25,13 @@ CPU_BOUND = (
 
 HITLESS_ROLLOUTS = (
     "test_a_new_version.py",
+    "test_a_new_version_with_packages.py",
     "test_a_new_version_with_tenants.py",
     "test_application_releases.py",
     "test_encryption.py",
     "test_restarts.py",
     "test_rollouts.py",
+    "test_team_releases.py",
     "test_with_tenants_credential_proxy.py",
 )
 """A deleted daemon waits only 15 s for its successor, so these must not run beside a CPU-bound file."""

@@ -12,31 +12,22 @@ from functools import partial
 
 import pytest
 
-from tests.docs.doc_blocks import ROOT
-from tests.e2e import faults, greeting_service, images, node_state, traffic
+from tests.e2e import earlier_release, faults, traffic
 from tests.e2e.doc_commands import follow, helm_command
 from tests.e2e.earlier_release import (
-    check_out,
     list_objects,
     wait_for_new_controllers,
-    wait_for_rollouts,
+    wait_for_one_release,
 )
 from tests.e2e.objects import ours, pod, service
 from tests.e2e.phases import Phase
-from tests.timing.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.EARLIER_RELEASE
 
 PAGE = "docs/operate/tenants.md"
 TAINT = "startup-taint.cluster-autoscaler.kubernetes.io/juneau"
-# Both images contain the tests' service packages, so none is mounted.
-VALUES = {
-    "services": {},
-    "serviceState": {},
-    "serviceSecrets": {},
-    "serviceAddresses": {},
-}
 _CALLER = """
 import json, select, sys, time, urllib.request
 answered, failures = 0, []
@@ -51,31 +42,13 @@ print(json.dumps([answered, failures]))
 """
 
 
-@pytest.fixture
-def install_earlier(cluster, earlier_image, image, untouched, tmp_path, tmp_path_factory):
-    """Return a function that installs the earlier release with some values. Afterwards, remove juneau."""
-    source = tmp_path / "source"
-    check_out(source)
-    for tag, below in (("earlier-greeting", earlier_image), ("greeting", image)):
-        cluster.load(greeting_service.on_top_of(below, tmp_path_factory.mktemp(tag), f"juneau:{tag}"))
-    images.tag_tools(cluster, images.PYTHON)
-    subprocess.run([ROOT / "scripts" / "helm", "version"], check=True)  # the cluster cannot download it
-    tag = {"repository": "juneau", "tag": "earlier-greeting"}
-    yield partial(follow, cluster, "install", folder=source, image=tag)
-    for name in ("ada", "bob"):
-        cluster.kubectl("delete", "pods", "--all", f"-n={name}", "--now")
-    cluster.kubectl("delete", "namespaces", "--ignore-not-found", "ada", "bob", "juneau-tenants")
-    follow(cluster, "remove")
-    follow(cluster, "purge")
-    for node in cluster.nodes:  # 0.13.0 cannot remove this; see "What a removal leaves" in the manual
-        node.run("sh", "-c", "cd /run; rm -rf juneau/workers; test ! -e juneau || rmdir juneau")
-    wait_until_gone(lambda: node_state.read(cluster) ^ untouched)
+install_earlier = earlier_release.install_earlier
 
 
 @pytest.fixture
 def earlier(cluster, install_earlier, was_checking):
     """The earlier release with the two tenants of the manual."""
-    install_earlier(tenancy={"addressCheck": was_checking}, **VALUES)
+    install_earlier(tenancy={"addressCheck": was_checking})
     follow(cluster, "tenants", PAGE)
     follow(cluster, "work", PAGE)
     return cluster
@@ -157,26 +130,17 @@ def _start(cluster, name):
     return manifest
 
 
-def _wait_for_one_release(cluster):
-    wait_for_rollouts(cluster)
-    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
-    wait_until_gone(lambda: cluster.kubectl("get", "pods", "-n=juneau-system", deleted))
-
-
 @pytest.mark.timeout(1500)  # it also builds the earlier image, and purges juneau
 @pytest.mark.parametrize("was_checking", [False, True], ids=["adds the address check", "keeps it"])
 def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one(earlier, was_checking, say):
-    settings = {"spec": {"virtualServices": {"broker": {"enabled": True}}}}
-    earlier.kubectl("patch", "vpc/ada", "--type=merge", f"-p={json.dumps(settings)}")
     old = _start(earlier, "old")
     _expose(earlier)
     before = _tenant_state(earlier)
     assert before["Pod", "old"]["content"]["affinity"].keys() == {"nodeAffinity"}
 
     with _admitting_all_pods(earlier, say):
-        current = {"repository": "juneau", "tag": "greeting"}
-        follow(earlier, "upgrade", image=current, node={"startupTaint": TAINT}, **VALUES)
-        _wait_for_one_release(earlier)
+        follow(earlier, "upgrade", node={"startupTaint": TAINT})
+        wait_for_one_release(earlier)
     wait_for_new_controllers(earlier)
 
     assert _tenant_state(earlier) == before
@@ -191,7 +155,6 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
         earlier.kubectl("apply", "-f=-", text=json.dumps(manifest))
     before = _tenant_state(earlier)
     assert before["Pod", "new"]["content"]["initContainers"][0]["name"] == "juneau-address-check"
-    assert "BROKER_URL" in str(before["Pod", "new"]["content"]["containers"])
     of_old = [each["name"] for each in before["Pod", "old"]["content"].get("initContainers", [])]
     assert of_old == (["juneau-address-check"] if was_checking else [])
 
@@ -203,7 +166,7 @@ def test_an_upgrade_and_its_rollback_keep_the_tenants_pods_and_refuse_no_new_one
 
     with _admitting_all_pods(earlier, say):
         follow(earlier, "rollback")
-        _wait_for_one_release(earlier)
+        wait_for_one_release(earlier)
 
     assert _tenant_state(earlier) == before
     assert "I am ada" in _call(earlier, "ada", "ada")
@@ -238,7 +201,7 @@ def _installation(cluster):
 def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_commands(
     cluster, install_earlier, say
 ):
-    install_earlier(tenancy={"strict": False}, **VALUES)
+    install_earlier(tenancy={"strict": False})
     for name in ("ada", "bob"):
         cluster.kubectl("create", "namespace", name)
         cluster.kubectl("wait", "--for=create", f"-n={name}", "serviceaccount/default")
@@ -262,7 +225,7 @@ def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_comm
     )
     before = _tenant_state(cluster)
 
-    upgrade = partial(follow, cluster, "upgrade", image={"repository": "juneau", "tag": "greeting"}, **VALUES)
+    upgrade = partial(follow, cluster, "upgrade")
     installed = _installation(cluster)
     with _losing_no_request(cluster, say, "refused upgrade"), pytest.raises(RuntimeError) as refusal:
         upgrade()
@@ -281,7 +244,7 @@ def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_comm
         faults.plugin(cluster, "audit", None)  # it waits until the nodes have the change
     with _losing_no_request(cluster, say, "upgrade"):
         upgrade(tenancy={"allowedServers": servers})
-        _wait_for_one_release(cluster)
+        wait_for_one_release(cluster)
         wait_for_new_controllers(cluster)
     assert _tenant_state(cluster) == before
     intruder = json.dumps(pod("intruder", one, "bob", subnet="blue"))
@@ -290,5 +253,5 @@ def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_comm
     with _losing_no_request(cluster, say, "rollback"):
         rollback = "rollback", "juneau", "1", "-n=juneau-system", "--wait", "--timeout=5m"
         subprocess.run([*helm_command(cluster), *rollback], check=True)
-        _wait_for_one_release(cluster)
+        wait_for_one_release(cluster)
     assert _tenant_state(cluster) == before

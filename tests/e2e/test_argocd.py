@@ -131,11 +131,8 @@ def test_it_installs_changes_and_removes_juneau(juneau, argo, untouched):
         shutil.copytree(ROOT / "deploy/chart", argo.repository / "juneau")
         argo.commit()
         install()
-        descriptions = "-n=juneau-system", "configmap/juneau-controller-packages"
-        juneau.kubectl("patch", *descriptions, '-p={"data": {"marker": "kept"}}')
         install()  # the webhooks have written their certificate by now
         install(webhook={"replicas": 1})
-        assert juneau.kubectl("get", *descriptions, "-o=jsonpath={.data.marker}") == "kept"
         replicas = "get", "deployment/juneau-webhook", "-n=juneau-system", "-o=jsonpath={.spec.replicas}"
         assert juneau.kubectl(*replicas) == "1"
         argo.delete("juneau")

@@ -11,6 +11,7 @@ from e2e.cluster.client import Client
 from tests.e2e import faults, greeting_service
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod, service
+from tests.e2e.packages import Packages
 from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -68,7 +69,9 @@ def answers(cluster: Client, targets: list[str]) -> list[str]:
 
 
 @pytest.mark.timeout(900)
-def test_every_name_and_address_leads_where_it_did(juneau: Client, tmp_path: Path) -> None:
+def test_every_name_and_address_leads_where_it_did(
+    juneau: Client, packages: Packages, tmp_path: Path
+) -> None:
     juneau.make_namespace(NAMESPACE)
     juneau.apply(*NETWORKS, endpoint("old", "orders"))
     juneau.kubectl("wait", "--for=condition=Ready", f"subnet/{NAMESPACE}")
@@ -92,8 +95,10 @@ def test_every_name_and_address_leads_where_it_did(juneau: Client, tmp_path: Pat
 
     follow(juneau, "back up", folder=tmp_path)
     juneau.kubectl("delete", "namespace", NAMESPACE)
-    for step in ("remove", "purge", "install", "restore"):
+    for step in ("remove", "purge", "install"):
         follow(juneau, step, folder=tmp_path)
+    packages.apply_again("greeting")
+    follow(juneau, "restore", folder=tmp_path)
     juneau.make_namespace(NAMESPACE)
     juneau.kubectl("wait", "--for=condition=Ready", f"subnet/{NAMESPACE}")
     juneau.apply(pod("new", juneau.nodes[0].name, NAMESPACE, subnet=NAMESPACE))

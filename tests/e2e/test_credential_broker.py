@@ -1,9 +1,8 @@
-"""examples/broker on a cluster: the caller's identity, the chart's Secret and link-local address."""
+"""examples/broker on a cluster: the caller's identity, its Secret and its link-local address."""
 
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
@@ -11,19 +10,30 @@ from pathlib import Path
 import pytest
 
 from e2e.cluster.client import Client
+from tests.docs.doc_blocks import ROOT
 from tests.e2e import external_server
-from tests.e2e.greeting_service import BROKER_ADDRESS, BROKER_SECRET
 from tests.e2e.objects import ours, pod
+from tests.e2e.packages import Packages, distribution
 from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
 VPC = "brokered"
-_DAEMONS = ("-n=juneau-system", "-l=app=juneau-node")
+BROKER_ADDRESS = "169.254.200.1"
+
+
+@pytest.fixture(scope="module")
+def broker(juneau: Client, packages: Packages) -> Iterator[None]:
+    files = distribution("broker", "1.0", broker="broker:Broker")
+    files["broker.py"] = (ROOT / "examples/broker/broker.py").read_text()
+    image = packages.build("broker:1", files, "aiohttp")
+    packages.deploy("broker", image, f"--address=broker={BROKER_ADDRESS}")
+    yield
+    packages.remove("broker")
 
 
 @pytest.fixture
-def brokered(juneau: Client, namespace: str, tmp_path: Path) -> Iterator[Client]:
+def brokered(juneau: Client, broker: None, namespace: str, tmp_path: Path) -> Iterator[Client]:
     services = {"broker": {"enabled": True}, "proxy": {"enabled": True, "allow": ["api.example"]}}
     juneau.apply(
         ours("Vpc", VPC, virtualServices=services), ours("Subnet", VPC, vpc=VPC, cidr="10.80.0.0/24")
@@ -33,7 +43,6 @@ def brokered(juneau: Client, namespace: str, tmp_path: Path) -> Iterator[Client]
     with external_server.server(juneau, tmp_path):
         yield juneau
     juneau.kubectl("delete", "pod", "--all", f"-n={namespace}")
-    juneau.kubectl("delete", "secret", BROKER_SECRET, "-n=juneau-system", "--ignore-not-found")
     for kind in ("subnet", "vpc"):
         juneau.kubectl("delete", kind, VPC)
 
@@ -54,14 +63,15 @@ def test_a_pod_in_the_manifest_of_its_subnet_gets_the_variables(brokered: Client
         brokered.kubectl("delete", "subnet", name, "--ignore-not-found")
 
 
-def test_pods_call_an_api_with_a_key_that_they_never_have(brokered: Client, namespace: str) -> None:
+def test_pods_call_an_api_with_a_key_that_they_never_have(
+    brokered: Client, packages: Packages, namespace: str
+) -> None:
     def call(name: str, host: str = BROKER_ADDRESS) -> str:
         command = "curl", "-sS", "--max-time", "60", f"http://{host}/key-digest"
         return brokered.kubectl("exec", f"-n={namespace}", name, "-c=main", "--", *command, check=False)
 
     def after_kubelet_sync() -> str:
-        """A kubelet refreshes a Pod's Secrets when the Pod changes, and otherwise only every minute."""
-        brokered.kubectl("annotate", "pod", *_DAEMONS, "--overwrite", f"refresh={time.monotonic_ns()}")
+        packages.refresh_secret("broker")
         return call("payer")
 
     node = brokered.nodes[0].name
@@ -79,11 +89,10 @@ def test_pods_call_an_api_with_a_key_that_they_never_have(brokered: Client, name
     brokered.kubectl("wait", "--for=condition=Ready", "pod/payer", f"-n={namespace}")
     for key in ("invented-1", "invented-2"):
         data = {"upstream": f"http://{external_server.ADDRESS}", f"{namespace}.payer": key}
-        metadata = {"name": BROKER_SECRET, "namespace": "juneau-system"}
-        brokered.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
+        packages.set_secret("broker", **data)
         digest = sha256(f"Bearer {key}".encode()).hexdigest()
         wait_until(lambda digest=digest: after_kubelet_sync() == digest)  # `no_proxy` has the address
     assert call("payer", "broker.juneau.cluster.local") == digest
     assert call("other", "broker.juneau.cluster.local") == refusal
     logged = f"{namespace}/payer (payer) calls GET '/key-digest'"
-    wait_until(lambda: logged in brokered.kubectl("logs", *_DAEMONS, "--tail=-1"))
+    wait_until(lambda: logged in packages.log("broker"))

@@ -7,9 +7,10 @@ import sys
 import pytest
 
 from tests.docs.doc_blocks import ROOT
-from tests.e2e import faults, greeting_service, images
-from tests.e2e.doc_commands import follow, helm_command
+from tests.e2e import faults
+from tests.e2e.doc_commands import helm_command
 from tests.e2e.objects import ours, pod
+from tests.e2e.packages import pip_install
 from tests.e2e.phases import Phase
 from tests.timing.waiting import wait_until
 
@@ -76,14 +77,13 @@ def installs(juneau):
     helm(juneau, "uninstall", *TENANTS)
     juneau.kubectl("wait", "--for=delete", *(f"namespace/{tenant}" for tenant in TENANTS))
     juneau.kubectl("delete", "namespace", "first-tenants")  # Helm keeps one that it has created
-    follow(juneau, "upgrade")
 
 
 @pytest.fixture(scope="module")
-def holder(juneau, image, installs, tmp_path_factory):
+def holder(juneau, packages, installs, tmp_path_factory):
     """Install `counter` as it is generated, and `fixed`, whose offset is the address of a Pod of each tenant.
 
-    Return the name of that Pod of amber.
+    Yield the name of that Pod of amber.
     """
     work = tmp_path_factory.mktemp("first")
     address = juneau.kubectl("get", "pod/old3", "-n=amber", "-o=jsonpath={.status.podIP}")
@@ -96,15 +96,12 @@ def holder(juneau, image, installs, tmp_path_factory):
     )
 
     for name in ("counter", "fixed"):
-        target = f"--target={work}/layer/opt/juneau/services/{name}"
-        subprocess.run(
-            [sys.executable, "-m", "pip", "install", "-q", "--no-deps", target, work / name], check=True
+        packages.deploy(
+            name, packages.build(f"{name}:1", lambda site, name=name: pip_install(site, work / name))
         )
-    if not greeting_service.is_mounted(juneau):
-        image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
-    juneau.load(images.pack("juneau:first", work / "layer", *images.layers(image, work)))
-    follow(juneau, "upgrade", image={"repository": "juneau", "tag": "first"})
-    return "old3"
+    yield "old3"
+    for name in ("counter", "fixed"):
+        packages.remove(name)
 
 
 def test_the_first_install_of_a_tenant_prints_no_warning(installs):

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from e2e.cluster.client import Client
-from tests.e2e import faults, greeting_service, images, traffic
+from tests.e2e import faults, images, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import pod
 from tests.harness.measurements import measure_seconds
@@ -93,11 +93,9 @@ def test_known_names_resolve_while_the_daemons_container_is_down(busy: Client) -
 
 
 def test_an_upgrade_with_a_missing_image_changes_nothing(busy: Client) -> None:
-    if not greeting_service.is_mounted(busy):
-        pytest.skip("images of services need Kubernetes 1.35")
     before = busy.kubectl("get", *_DAEMONS, "-o=name")
     with pytest.raises(RuntimeError, match="juneau-preflight: not done after 3 s"):
-        follow(busy, "upgrade", services={"missing": "localhost/missing:1"}, node={"waitSeconds": 3})
+        follow(busy, "upgrade", initImage="localhost/missing:1", node={"waitSeconds": 3})
     assert busy.kubectl("get", *_DAEMONS, "-o=name") == before
 
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -17,8 +15,8 @@ import yaml
 
 from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
-from tests.e2e import greeting_service, images
-from tests.e2e.doc_commands import follow
+from tests.e2e import faults, images
+from tests.e2e.packages import Packages, distribution, pods_of
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, run
 from tests.timing.waiting import wait_until
@@ -28,6 +26,7 @@ PHASE = Phase.OWN_VALUES
 
 _EXAMPLE: Final = ROOT / "examples" / "notes"
 _REDIS_IMAGE: Final = "localhost/redis:1"
+_LIBRARY: Final = "redis"
 _BROKEN_START: Final = """
 async def start(self):
     raise KeyError("REDIS_URL")
@@ -49,16 +48,9 @@ print(*answers, answers.total())
 """
 
 
-def _install(site: Path, more_code: str) -> None:
-    for name in ("redis", "async_timeout"):  # redis needs the latter before Python 3.11.3, as in the image
-        library = find_spec(name)
-        assert library is not None, f"{name} is not installed"
-        assert library.origin is not None
-        shutil.copytree(Path(library.origin).parent, site / name)
-    (site / "notes.py").write_text((_EXAMPLE / "notes.py").read_text() + more_code)
-    (info := site / "notes-0.1.0.dist-info").mkdir()
-    (info / "METADATA").write_text("Name: notes\nVersion: 0.1.0\n")
-    (info / "entry_points.txt").write_text("[juneau.services]\nnotes = notes:Notes\n")
+def _files(more_code: str) -> dict[str, str]:
+    code = (_EXAMPLE / "notes.py").read_text() + more_code
+    return {"notes.py": code} | distribution("notes", "0.1.0", notes="notes:Notes")
 
 
 def _redis_image(folder: Path) -> Path:
@@ -72,23 +64,17 @@ def _redis_image(folder: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def notes(vpcs: Client, image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+def notes(vpcs: Client, packages: Packages, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     work = tmp_path_factory.mktemp("notes")
     vpcs.load(_redis_image(work / "redis"))
     _, pod, service = yaml.safe_load_all((_EXAMPLE / "redis.yaml").read_text())
     pod["spec"]["containers"][0]["image"] = _REDIS_IMAGE
     vpcs.make_namespace("data")
     vpcs.apply(pod, service)
-    if not greeting_service.is_mounted(vpcs):
-        image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
-
-    below = images.layers(image, work)
-    for tag, more_code in ("notes", ""), ("broken-notes", _BROKEN_START):
-        _install(work / tag / "opt/juneau/services/notes", more_code)
-        vpcs.load(images.pack(f"juneau:{tag}", work / tag, *below))
-    follow(vpcs, "upgrade", image={"repository": "juneau", "tag": "notes"})
+    packages.deploy("notes", packages.build("notes:1", _files(""), _LIBRARY))
     vpcs.kubectl("wait", "--for=condition=Ready", "pod/redis", "-n=data")
     yield vpcs
+    packages.remove("notes")
     vpcs.kubectl("delete", "namespace", "data", "--wait=false")
 
 
@@ -111,41 +97,33 @@ def test_the_built_in_dns_does_not_show_the_name_to_a_vpc_that_may_not_call_it(n
 
 
 def test_a_release_whose_start_fails_stops_at_the_first_node_and_loses_no_request(
-    notes: Client, say: Callable[[str], None]
+    notes: Client, packages: Packages, say: Callable[[str], None]
 ) -> None:
-    system = "-n=juneau-system"
-    working = json.loads(
-        notes.kubectl("get", system, "daemonset/juneau-node", "--show-managed-fields", "-o=json")
-    )
     pods = f"{BLUE}1", f"{GREEN}2"
+    broken = packages.build("notes:broken", _files(_BROKEN_START), _LIBRARY)
 
-    def daemons() -> set[str]:
-        return set(notes.kubectl("get", system, "pod", "-l=app=juneau-node", "-o=name").split())
+    def workers() -> set[str]:
+        return set(notes.kubectl("get", "pod", *pods_of("notes"), "-o=name").split())
 
-    def replace(path: str, value: object) -> None:
-        patch = json.dumps([{"op": "replace", "path": path, "value": value}])
-        notes.kubectl("patch", system, "daemonset/juneau-node", "--type=json", "--patch", patch)
-
-    wait_until(lambda: len(daemons()) == len(notes.nodes))
     wait_until(lambda: all(_send(notes, pod, "set c 1") == "ok" for pod in pods))
-    old = daemons()
+    old = workers()
 
     with ThreadPoolExecutor() as threads:
         clients = [threads.submit(run, notes, pod, "python3", "-c", _CLIENT) for pod in pods]
         try:
-            replace("/spec/template/spec/containers/0/image", "juneau:broken-notes")
-            [new] = wait_until(lambda: daemons() - old)
-            cause = r"(take over the node|not ready): start notes in VPC \S+: KeyError: 'REDIS_URL'"
-            wait_until(lambda: re.search(cause, notes.kubectl("logs", system, new, check=False)))
-            assert daemons() == {*old, new}
+            notes.kubectl("set", "image", "-n=notes", "daemonset/notes", f"worker={broken}")
+            [new] = wait_until(lambda: workers() - old)
+            cause = r"start notes in VPC \S+: KeyError: 'REDIS_URL'"
+            wait_until(lambda: re.search(cause, notes.kubectl("logs", "-n=notes", new, check=False)))
+            wait_until(lambda: re.search(cause, " ".join(faults.plugin(notes, "audit", None).split())))
+            assert workers() == {*old, new}
         finally:
-            replace("/spec/template", working["spec"]["template"])
-            replace("/metadata/managedFields", working["metadata"]["managedFields"])  # Helm's again
-            wait_until(lambda: len(daemons()) == len(old))
+            notes.kubectl("rollout", "undo", "-n=notes", "daemonset/notes")
+            wait_until(lambda: len(workers()) == len(old))
             for pod in pods:
                 run(notes, pod, "touch", "/tmp/enough")
 
-    assert daemons() == old
+    assert workers() == old
     for client in clients:
         answers, _, count = client.result().rpartition(" ")
         say(f"requests during a broken release: {count}")

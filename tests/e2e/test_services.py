@@ -9,6 +9,7 @@ import pytest
 from e2e.cluster.client import Client
 from tests.e2e.greeting_service import COUNT_PORT, PORT, SAMPLE_PORT
 from tests.e2e.objects import ours, pod, service
+from tests.e2e.packages import Packages
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, NAMESPACE, TENANTS, address, run, try_calls, wait_reached, wait_ready
 from tests.timing.waiting import wait_until
@@ -60,27 +61,16 @@ def test_one_web_application_serves_both_vpcs(vpcs: Client) -> None:
         configure(None)
 
 
-def test_the_state_of_a_service_survives_its_daemon(vpcs: Client) -> None:
-    """The next daemon's worker has another TAP."""
+def test_the_state_of_a_service_survives_its_pod(vpcs: Client, packages: Packages) -> None:
     url = f"telnet://{_greeting(vpcs, BLUE)}:{COUNT_PORT}"
 
     def visit() -> str:
         return run(vpcs, f"{BLUE}1", "sh", "-c", f"curl -s --max-time 10 {url} || true")
 
     before = int(visit())
-    changed = '{"spec": {"template": {"metadata": {"annotations": {"example.com/restart": "1"}}}}}'
-    vpcs.kubectl("patch", "-n=juneau-system", "daemonset/juneau-node", f"--patch={changed}")
-    vpcs.kubectl("rollout", "status", "-n=juneau-system", "daemonset/juneau-node")
-    assert int(wait_until(visit)) == before + 1
-
-
-def test_a_worker_has_a_cgroup_with_a_memory_limit_below_its_container(vpcs: Client) -> None:
-    def limits() -> list[str]:
-        files = r".*/kubepods.*/jw[^/]*/memory\.\(high\|limit_in_bytes\)"
-        find = ("find", "/sys/fs/cgroup", "-regex", files, "-exec", "cat", "{}", "+")
-        return vpcs.nodes[0].run(*find, check=False).stdout.split()
-
-    assert set(wait_until(limits)) == {str(1 << 30)}
+    vpcs.kubectl("set", "env", "-n=greeting", "daemonset/greeting", f"AFTER={before}")
+    packages.wait_for_rollout("greeting")
+    assert int(visit()) == before + 1
 
 
 def test_a_vpc_endpoint_opens_one_service_and_nothing_else(vpcs: Client) -> None:

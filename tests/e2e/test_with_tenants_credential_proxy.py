@@ -6,15 +6,13 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 
 import pytest
-import yaml
 
 from juneau.control.api.conversion.storage_keys import key_of
 from juneau.control.api.resources import Vpc
 from tests.docs.doc_blocks import ROOT, block
-from tests.e2e import faults, greeting_service, images, traffic
+from tests.e2e import faults, images, traffic
 from tests.e2e.doc_commands import follow, helm_command
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
@@ -24,7 +22,8 @@ from tests.timing.waiting import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 PHASE = Phase.STRICT_TENANCY
 
-DAEMONS = "-n=juneau-system", "-l=app=juneau-node"
+PACKAGE = "juneau-credential-proxy"
+SECRET = f"secret/{PACKAGE}", f"-n={PACKAGE}"
 TEAMS_RULES = """
 [[rule]]
 namespace = "{team}"
@@ -77,39 +76,19 @@ def agent_image(work):
 
 @pytest.fixture(scope="module")
 def folder(juneau, tmp_path_factory):
-    """The guide's folder, with the certificates and the chart's values."""
+    """The guide's folder, with the certificates."""
     site = tmp_path_factory.mktemp("site")
     install(site)
     folder = shutil.copytree(SOURCE / "example", tmp_path_factory.mktemp("guide") / "example")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", f"{site}/bin:{os.environ['PATH']}")
         patch.setenv("CLONE", str(ROOT))
-        follow(juneau, "certificates", GUIDE, then=["stand-in's certificates", "values"], folder=folder)
+        follow(juneau, "certificates", GUIDE, then=["stand-in's certificates"], folder=folder)
         yield folder
 
 
-@pytest.fixture(scope="module")
-def release(juneau, image, folder, tmp_path_factory):
-    """Return a function that does the part of `make kind-up` for a version of the package."""
-    if not greeting_service.is_mounted(juneau):
-        image = greeting_service.on_top_of(image, tmp_path_factory.mktemp("greeting"))
-
-    def upgrade(version):
-        work = tmp_path_factory.mktemp("release")
-        install(work / "layer/opt/juneau/services/credential-proxy", version)
-        juneau.load(images.pack(f"juneau:proxy-{version}", work / "layer", *images.layers(image, work)))
-
-        values = yaml.safe_load((folder / "proxy-values.yaml").read_text())
-        values["image"] = {"repository": "juneau", "tag": f"proxy-{version}"}
-        old_daemons = daemons(juneau)
-        follow(juneau, "upgrade", **values)
-        wait_until(lambda: not daemons(juneau) & old_daemons)
-
-    return upgrade
-
-
-def daemons(cluster):
-    return set(cluster.kubectl("get", "pod", *DAEMONS, "-o=name").split())
+def build(packages, version):
+    return packages.build(f"proxy:{version}", lambda site: install(site, version))
 
 
 def helm(cluster, *arguments):
@@ -122,20 +101,20 @@ def call(cluster, namespace, name):
     return cluster.kubectl("exec", "--quiet", f"-n={namespace}", name, "--", *curl, check=False)
 
 
-def wait_for_answer(cluster, namespace, expected):
+def wait_for_answer(packages, namespace, expected):
     def has_it():
-        # A kubelet refreshes a Pod's Secrets when the Pod changes, and otherwise only every minute.
-        cluster.kubectl("annotate", "pod", *DAEMONS, "--overwrite", f"refresh={time.monotonic_ns()}")
-        return expected in call(cluster, namespace, "agent")
+        packages.refresh_secret(PACKAGE)
+        return expected in call(packages.cluster, namespace, "agent")
 
     wait_until(has_it)
 
 
 @pytest.fixture(scope="module")
-def printed(juneau, release, folder, tmp_path_factory):
+def printed(juneau, packages, folder, tmp_path_factory):
     """What the guide's commands for kind print."""
     juneau.load(agent_image(tmp_path_factory.mktemp("agent")))
-    release("1.0")
+    cas = (folder / "ca/ca.crt").read_text()
+    packages.deploy(PACKAGE, build(packages, "1.0"), "--metrics", f"--env=CA_CERTIFICATES={cas}")
     steps = "rules", "secret", "calls", "refused", "log on a cluster"
     yield follow(juneau, "tenant", GUIDE, then=steps, folder=folder)
 
@@ -143,7 +122,7 @@ def printed(juneau, release, folder, tmp_path_factory):
     juneau.kubectl("wait", "--for=delete", "namespace/ada", "namespace/bob")
     juneau.kubectl("delete", "namespace", "juneau-tenants")  # Helm keeps one that it has created
     juneau.kubectl("delete", "-n=default", "pod/stand-in", "service/stand-in", "secret/stand-in")
-    juneau.kubectl("delete", "-n=juneau-system", "secret/credential-proxy")
+    packages.remove(PACKAGE)
 
 
 def test_the_guide(printed):
@@ -169,7 +148,7 @@ def test_a_container_cannot_change_those_cas(juneau, printed):
 
 
 def test_tenants_with_equal_addresses_get_their_own_keys_and_another_account_gets_none(
-    juneau, printed, folder
+    juneau, packages, printed, folder
 ):
     helm(juneau, "install", "bob", ROOT / "deploy/tenant", f"--values={folder}/tenant.yaml")
     juneau.kubectl("wait", "--for=condition=Ready", "vpc/bob", "subnet/bob")
@@ -190,31 +169,32 @@ def test_tenants_with_equal_addresses_get_their_own_keys_and_another_account_get
     for_bob = "[[rule]]" + rules.split("[[rule]]")[1].replace('"ada', '"bob')
     for_bob = re.sub("(?m)^vpc_storage_key = .*", f'vpc_storage_key = "{storage_key}"', for_bob)
     files = {"rules.toml": for_bob + rules, "bob-key": "stand-in-key-of-bob"}
-    juneau.kubectl(
-        "patch", "secret/credential-proxy", "-n=juneau-system", "-p", json.dumps({"stringData": files})
-    )
+    juneau.kubectl("patch", *SECRET, "-p", json.dumps({"stringData": files}))
 
-    wait_for_answer(juneau, "bob", '"user": "bob"')
+    wait_for_answer(packages, "bob", '"user": "bob"')
     assert '"user": "ada"' in call(juneau, "ada", "agent")
     refusal = "credential-proxy: no rule allows ServiceAccount ada/default to call api.example.com\n"
     assert call(juneau, "ada", "other") == refusal
-    assert "stand-in-key-of" not in juneau.kubectl("logs", *DAEMONS, "--tail=-1")
+    assert "stand-in-key-of" not in packages.log(PACKAGE)
 
 
-def test_streams_of_ten_seconds_survive_a_release_of_the_package(juneau, printed, release, say):
+def test_streams_of_ten_seconds_survive_a_release_of_the_package(juneau, packages, printed, say):
+    image = build(packages, "2.0")
     with traffic.running(juneau, "agent", "python3", "-c", STREAMS, namespace="ada") as client:
-        release("2.0")
+        packages.release(PACKAGE, image)
         outcomes = json.loads(client.communicate("\n", timeout=180)[0])
     say(f"streams during the release: {len(outcomes)}")
     assert set(outcomes) == {"50 words"}
     assert re.search(r"juneau-credential-proxy: .*2\.0", faults.plugin(juneau, "audit", None))
 
 
-def test_two_teams_each_apply_their_own_rules_and_key_without_a_conflict(juneau, printed, folder, tmp_path):
+def test_two_teams_each_apply_their_own_rules_and_key_without_a_conflict(
+    juneau, packages, printed, folder, tmp_path
+):
     """The test of two tenants has created bob and his Pod."""
 
     def apply_as(manager, *files):
-        create = "create", "secret", "generic", "credential-proxy", "-n=juneau-system", "--dry-run=client"
+        create = "create", "secret", "generic", PACKAGE, f"-n={PACKAGE}", "--dry-run=client"
         secret = juneau.kubectl(*create, "-o=yaml", *(f"--from-file={file}" for file in files))
         juneau.kubectl("apply", "--server-side", f"--field-manager={manager}", "-f", "-", text=secret)
 
@@ -225,19 +205,19 @@ def test_two_teams_each_apply_their_own_rules_and_key_without_a_conflict(juneau,
     (tmp_path / "rules.toml").touch()
     of_operator = tmp_path / "rules.toml", *folder.glob("secret/*.pem"), folder / "secret/stand-in-ca.crt"
 
-    juneau.kubectl("delete", "-n=juneau-system", "secret/credential-proxy")
+    juneau.kubectl("delete", *SECRET)
     apply_as("operator", *of_operator)
-    wait_for_answer(juneau, "ada", "credential-proxy: no rule allows")
+    wait_for_answer(packages, "ada", "credential-proxy: no rule allows")
 
     follow(juneau, "a team's file", GUIDE, folder=tmp_path)
-    wait_for_answer(juneau, "ada", '"user": "ada"')
+    wait_for_answer(packages, "ada", '"user": "ada"')
     assert "credential-proxy: no rule allows" in call(juneau, "bob", "agent")
 
     # Nobody's next apply removes the files of another.
     apply_as("team-bob", tmp_path / "bob.rules.toml", tmp_path / "bob-key")
     follow(juneau, "a team's file", GUIDE, folder=tmp_path)
     apply_as("operator", *of_operator)
-    wait_for_answer(juneau, "bob", '"user": "bob"')
+    wait_for_answer(packages, "bob", '"user": "bob"')
     assert '"user": "ada"' in call(juneau, "ada", "agent")
-    stored = json.loads(juneau.kubectl("get", "-n=juneau-system", "secret/credential-proxy", "-o=json"))
+    stored = json.loads(juneau.kubectl("get", *SECRET, "-o=json"))
     assert {"ada.rules.toml", "ada-key", "bob.rules.toml", "bob-key"} < stored["data"].keys()

@@ -11,10 +11,10 @@ GUIDE = "docs/operate/credential-proxy.md"
 PROJECT = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]
 
 
-def install(site, version=PROJECT["version"]):
+def install(site, version=PROJECT["version"], source=SOURCE):
     """Put the package into the folder `site`, and its command into `site/bin`."""
     module = PROJECT["name"].replace("-", "_")
-    shutil.copytree(SOURCE / module, site / module, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(source / module, site / module, ignore=shutil.ignore_patterns("__pycache__"))
 
     info = site / f"{module}-{version}.dist-info"
     info.mkdir()

@@ -15,10 +15,11 @@ from e2e.cluster.client import LOGS, made_by, prepare
 from e2e.cluster.cluster import Cluster
 from e2e.vm import node
 from e2e.vm.machine import TIMEOUT_S, VirtualMachine
+from juneau.worker_protocol import LAUNCHER_MIB
 from tests.docs.doc_blocks import ROOT
-from tests.e2e import images
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod, service
+from tests.e2e.packages import Packages, distribution
 from tests.e2e.tenants import NAMESPACE, call, run
 from tests.e2e.wireguard import SOCKETS_OF_WIREGUARD_GO, with_wireguard
 from tests.timing.waiting import wait_until
@@ -32,26 +33,27 @@ SERVICE = "10.80.0.20"
 VALUES = {
     # The first node's kernel may lack WireGuard.
     "node": {"encryption": "required", **SOCKETS_OF_WIREGUARD_GO},
-    "serviceMemoryMiB": {"anything": memory_hogs.LIMIT_MIB},
-    "serviceState": {},
-    "serviceSecrets": {},
-    "serviceAddresses": {},
-    "services": {},
     "controller": {"replicas": 1},
     "webhook": {"replicas": 1},
 }
 
 
-def image_with_the_package(work):
-    """Return juneau's image, with tests/lab/eval_service.py as the package `anything`."""
-    package = work / "layer/opt/juneau/services/anything"
-    metadata = package / "anything-1.0.dist-info"
-    metadata.mkdir(parents=True)
-    (package / "anything.py").write_text((ROOT / "tests/lab/eval_service.py").read_text())
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: anything\nVersion: 1.0\n")
-    (metadata / "entry_points.txt").write_text("[juneau.services]\nanything = anything:Anything\n")
-    juneau = made_by("scripts/image")
-    return images.pack(images.manifest(juneau)[0], work / "layer", *images.layers(juneau, work))
+def deploy_the_package(cluster, work):
+    """Deploy tests/lab/eval_service.py as the package `anything`, and return the archive of its image."""
+
+    def limit_memory(pod_spec):
+        resources = pod_spec["containers"][0]["resources"]
+        resources["limits"]["memory"] = f"{memory_hogs.LIMIT_MIB + LAUNCHER_MIB}Mi"
+
+    packages = Packages(cluster, work)
+    files = distribution("anything", "1.0", anything="anything:Anything")
+    files["anything.py"] = (ROOT / "tests/lab/eval_service.py").read_text()
+    packages.deploy("anything", packages.build("anything:1", files), change=limit_memory)
+    archive = work / "anything.tar"
+    with archive.open("wb") as file:
+        export = "ctr", "--namespace=k8s.io", "images", "export", "-", "localhost/anything:1"
+        subprocess.run([*cluster.nodes[0].enter, *export], stdout=file, check=True)
+    return archive
 
 
 class Setting:
@@ -87,7 +89,7 @@ class Setting:
 
 @pytest.fixture(scope="module")
 def setting(request, tmp_path_factory):
-    image = image_with_the_package(tmp_path_factory.mktemp("image"))
+    image = made_by("scripts/image")
     subprocess.run([ROOT / "scripts/helm", "version"], check=True)  # the cluster cannot download it
     made_by("e2e/vm/build")
 
@@ -100,10 +102,11 @@ def setting(request, tmp_path_factory):
         cluster.load(image)
         stack.enter_context(with_wireguard(cluster))
         follow(cluster, "install", **VALUES)
+        package = deploy_the_package(cluster, tmp_path_factory.mktemp("package"))
 
         found = Setting(cluster, machine)
         stack.callback(found.keep_logs)
-        node.prepare(found.root, cluster, [*prepare()[1], image])
+        node.prepare(found.root, cluster, [*prepare()[1], image, package])
         node.join(machine, found.root, cluster)
         yield found
 
@@ -146,20 +149,11 @@ def test_a_pod_gets_dns_and_reaches_a_package_and_the_other_node(setting):
 
 def test_a_worker_that_exceeds_its_memory_restarts_alone(setting):
     before = setting.daemon()
-    unit = f"cri-containerd-{before['containerID'].removeprefix('containerd://')}.scope"
-    group = "/sys/fs/cgroup" + setting.root.shell(f"systemctl show --value -p ControlGroup {unit}").strip()
-    others = f"pgrep --cgroup {group.removeprefix('/sys/fs/cgroup')}/init --full juneau"
-    others_before = setting.root.shell(others)
-    assert setting.root.shell(f"cat {group}/jw*/memory.high") == f"{memory_hogs.LIMIT_MIB << 20}\n"
-    print(setting.root.shell(f"runc --version; systemctl show -p OOMPolicy {unit}"))
     assert setting.in_worker("result = service.mark = 'old'") == "old"
 
     assert setting.in_worker(memory_hogs.IN_THE_WORKER) != "no limit"
 
     wait(lambda: setting.in_worker("result = getattr(service, 'mark', 'new')") == "new")
-    assert "was OOM-killed" in setting.root.shell("cat /var/log/pods/*juneau-node*/node/*.log")
-    assert "oom_kill 0\n" in setting.root.shell(f"cat {group}/memory.events")  # so systemd has seen none
-    assert setting.root.shell(others) == others_before
     assert setting.daemon()["containerID"] == before["containerID"]
 
 

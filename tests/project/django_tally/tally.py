@@ -1,9 +1,10 @@
-"""examples/tally-web with Django 4.2, a variable and a Secret: the author's package of `make test-docker`."""
+"""examples/tally-web with other libraries, a variable and a Secret: the package of `make test-docker`."""
 
 import collections
 import os
 
 import django
+import kubernetes.client
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
@@ -12,6 +13,7 @@ from django.urls import path
 from juneau.services import ServiceSettings, VpcService
 
 assert django.VERSION[:2] == (4, 2)
+assert kubernetes.client.CoreV1Api
 assert os.environ["STAGE"] == "test"
 settings.configure(ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__)
 
