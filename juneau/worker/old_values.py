@@ -7,15 +7,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import IPv4Address
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeAlias
 
-from pydantic import BaseModel, Field, ValidationError, model_validator
+from pydantic import AfterValidator, BaseModel, Field, ValidationError, model_validator
 from pydantic.alias_generators import to_camel
 
 from juneau.base import log_levels
+from juneau.base.package_env import check_variable
 from juneau.control import yaml_reader
 from juneau.model.service_declaration import DeclaredPackage
 from juneau.worker.manifests import PodOptions
+
+
+def _without_nulls(value: Any) -> Any:
+    """Helm removes a key that has no value."""
+    if not isinstance(value, dict):
+        return value
+    return {key: _without_nulls(each) for key, each in value.items() if each is not None}
 
 
 class _Values(BaseModel, alias_generator=to_camel):
@@ -23,6 +31,16 @@ class _Values(BaseModel, alias_generator=to_camel):
     @classmethod
     def without_nulls(cls, given: Any) -> Any:
         return _without_nulls(given)
+
+
+def _variable(name: str) -> str:
+    check_variable(name)
+    return name
+
+
+_Variables: TypeAlias = dict[
+    Annotated[str, AfterValidator(_variable)], Annotated[str, Field(pattern=r"^[^\x00]*$")]
+]
 
 
 class _Image(_Values):
@@ -41,7 +59,7 @@ class OldValues(_Values):
     image: _Image = _Image()
     node: _Node = _Node()
     log_level: str = ""
-    service_env: dict[str, dict[str, str]] = {}
+    service_env: dict[str, _Variables] = {}
     service_secrets: dict[str, str] = {}
     service_reload_on_secret: dict[str, bool] = {}
     service_state: dict[str, bool] = {}
@@ -93,10 +111,3 @@ class OldValues(_Values):
             has_state=self.service_state.get(package.name, False),
             link_local={name: address for name, address in self.service_addresses.items() if name in names},
         )
-
-
-def _without_nulls(value: Any) -> Any:
-    """Helm removes a key that has no value."""
-    if not isinstance(value, dict):
-        return value
-    return {key: _without_nulls(each) for key, each in value.items() if each is not None}
