@@ -42,6 +42,8 @@ def of_variable(variable: Definition) -> str:
     value = _default(module, node.value) if isinstance(target, ast.Name) else ""
     if re.match(r"_[A-Z][a-z]\w*\(", value):  # an internal descriptor: show only the type of what it returns
         annotation, value = annotation.partition("[")[2].removesuffix("]"), ""
+    if annotated := re.match(r"Annotated\[\s*(\w+),", value):  # its metadata is internal
+        value = f"Annotated[{annotated[1]}, ...]"
     return _declaration(variable.name, "" if annotation in ("Final", "TypeAlias") else annotation, value)
 
 
