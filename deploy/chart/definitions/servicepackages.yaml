@@ -80,6 +80,7 @@ spec:
                       type: boolean
                     podEnv:
                       additionalProperties:
+                        maxLength: 131072
                         type: string
                       description: Environment variables that new Pods get in the Subnets in which it runs.
                       maxProperties: 256
@@ -94,6 +95,7 @@ spec:
                           type: string
                         text:
                           description: Its content.
+                          maxLength: 131072
                           type: string
                       required:
                       - path
@@ -101,6 +103,7 @@ spec:
                       type: object
                     settingsSchema:
                       description: 'The JSON Schema of its settings, as text. Default: it has only the setting `enabled`.'
+                      maxLength: 1048576
                       type: string
                   required:
                   - name

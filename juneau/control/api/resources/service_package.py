@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self, TypeAlias
 
 from pydantic import Field
 
@@ -21,11 +21,14 @@ from juneau.control.api.resources.meta import (
 from juneau.model import addressing
 from juneau.model.service_declaration import MOST_WORKERS, DeclaredPackage, DeclaredService
 
+_Text: TypeAlias = Annotated[str, Field(max_length=128 << 10)]
+"""A text for a container's variable or command. Linux starts no program with a longer one."""
+
 
 class PodFile(StrictModel):
     path: Annotated[str, Field(max_length=4096, pattern="^/.")]
     """The path of the file in the containers."""
-    text: str
+    text: _Text
     """Its content."""
 
 
@@ -41,11 +44,11 @@ class ServiceDeclaration(StrictModel):
     """Whether it runs only where its setting `enabled` is true."""
     chooses_subnets: bool = False
     """Whether its own code decides in which Subnets it runs."""
-    pod_env: Annotated[dict[str, str], Field(max_length=256)] = Field(default_factory=dict)
+    pod_env: Annotated[dict[str, _Text], Field(max_length=256)] = Field(default_factory=dict)
     """Environment variables that new Pods get in the Subnets in which it runs."""
     pod_file: PodFile | None = None
     """A file that these Pods get."""
-    settings_schema: str = ""
+    settings_schema: Annotated[str, Field(max_length=1 << 20)] = ""
     """The JSON Schema of its settings, as text. Default: it has only the setting `enabled`."""
 
     def declared(self) -> DeclaredService:
