@@ -24,23 +24,16 @@ _OBJECTS = yaml.safe_load_all((ROOT / "deploy/node.yaml").read_text())
 SERVING = "handover: the services of this daemon answer"
 
 
-def _children(pid):
-    return [
-        int(each)
-        for path in Path(f"/proc/{pid}/task").glob("*/children")
-        for each in read_if_there(path).split()
-    ]
+def with_fault(lab, fault):
+    """Return the variables with which a daemon or a worker has a fault of daemon_faults."""
+    return {"PYTHONPATH": str(HERE / "daemon_faults"), "FAULT": fault, "STOP_AT": f"{lab.folder}/stop"}
 
 
 class Container:
     def __init__(self, node, *options, fault=""):
         self._folder = node.lab.folder / f"daemon{len(node.containers)}"
         self._folder.mkdir()
-        env = {
-            "PYTHONPATH": str(HERE / "daemon_faults"),
-            "FAULT": fault,
-            "STOP_AT": f"{node.lab.folder}/stop",
-        }
+        env = with_fault(node.lab, fault)
         command = *node.command, "--take-over", "--drain=150", f"--ready-file={self._folder}/ready", *options
         with (self._folder / "log").open("w") as log:
             self.process = node.lab.inside(
@@ -64,10 +57,6 @@ class Container:
     def backdate_heartbeat(self):
         os.utime(self._folder / "ready", (0, time.time() - 30))
 
-    def worker_pids(self):
-        """Return the grandchildren of the daemon, which are the processes that its `juneau worker` runs."""
-        return [pid for child in _children(self.process.pid) for pid in _children(child)]
-
     def is_stopped(self):
         return "(stopped)" in read_if_there(Path(f"/proc/{self.process.pid}/status"))
 
@@ -84,15 +73,14 @@ class Node:
         self.lab, self.containers = lab, []
         self.first, self._built_in, *_ = lab.pids()
         self.command = Path(f"/proc/{self.first}/cmdline").read_text().split("\0")[:-1]
-        self._launcher = lab.status()["launcherPid"]
-        self.command.remove("--no-workers")
+        self.launcher = lab.status()["launcherPid"]
+        """The lab's `juneau worker`, which attaches to each daemon."""
         self.command[self.command.index("--parent") + 1] = "0"
 
     def start(self):
         self.active = Container(self)
         wait_until(self.active.is_ready)
         os.kill(self._built_in, signal.SIGKILL)
-        os.kill(self._launcher, signal.SIGTERM)
         wait_until_gone(self.draining)
         os.kill(self.first, signal.SIGSTOP)
 

@@ -27,6 +27,9 @@ class Rogue(ExitStack):
         socket.send_fds(
             self.link, [message if isinstance(message, bytes) else json.dumps(message).encode()], fds
         )
+        return self.receive()
+
+    def receive(self):
         body, given, _, _ = socket.recv_fds(self.link, 1 << 16, 253)
         for fd in given:
             self.callback(os.close, fd)

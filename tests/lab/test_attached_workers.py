@@ -18,8 +18,9 @@ from juneau.node.workers.attached_worker import MOST_LAUNCHERS
 from juneau.node.workers.worker_taps import MOST_TAPS
 from juneau.services.packages import foreign_service_id
 from tests.lab import rogue_launcher
-from tests.lab.labcli import JUNEAU, NO_DNS_CACHE, TWO_VPCS, LabCli
+from tests.lab.labcli import NO_DNS_CACHE, TWO_VPCS, LabCli
 from tests.lab.rogue_launcher import Rogue
+from tests.lab.worker_containers import Version
 from tests.lab.workers_lab import PODS, others_answer, worker
 from tests.node.observe.scraped_metrics import scrape, total
 from tests.timing.waiting import wait_until
@@ -50,11 +51,6 @@ for line in sys.stdin:
     link.send(b"\\n")
     print(link.recv(99).decode(), end="", flush=True)
 """
-WITHOUT_PRIVILEGES = (
-    *("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"),
-    # It keeps only the right to read, because the checkout and its Python may be in root's home.
-    *("--inh-caps=-all,+dac_read_search", "--ambient-caps=+dac_read_search", "--no-new-privs"),
-)
 
 
 @pytest.fixture(scope="module")
@@ -104,37 +100,8 @@ def answer(lab):
         return ask()
 
 
-class Version:
-    """A `juneau worker` of an ordinary user."""
-
-    def __init__(self, lab, name, drain_s=60, **variables):
-        folder = lab.folder / name
-        folder.mkdir(exist_ok=True)
-        folder.chmod(0o777)
-        self.ready, self._log = folder / "ready", folder / "log"
-        options = (
-            f"--service={lab.source}:Shop",
-            f"--sockets={lab.state.path}/workers",
-            f"--ready-file={self.ready}",
-        )
-        with self._log.open("w") as log:
-            command = *WITHOUT_PRIVILEGES, *JUNEAU, "worker", *options, f"--drain={drain_s}"
-            self.process = subprocess.Popen(command, env=lab.env | {"VERSION": name, **variables}, stderr=log)
-
-    def log(self):
-        return self._log.read_text()
-
-    def wait_ready(self):
-        wait_until(lambda: self.ready.exists() or self.process.poll() is not None)
-        assert self.ready.exists(), self.log()
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.process.send_signal(signal.SIGHUP)
-        assert self.process.wait(60) == 0, self.log()
-        assert "Traceback" not in self.log()
+def release(lab, name, **options):
+    return Version(lab, name, f"--service={lab.source}:Shop", **options)
 
 
 def test_only_root_reaches_a_socket_without_a_mount(shared):
@@ -145,14 +112,14 @@ def test_only_root_reaches_a_socket_without_a_mount(shared):
 
 def test_versions_of_an_ordinary_user_take_over_outlive_the_daemon_and_drain(shared):
     lab = shared
-    with Version(lab, "one") as one, ExitStack() as first_session:
+    with release(lab, "one") as one, ExitStack() as first_session:
         one.wait_ready()
         first = first_session.enter_context(session(lab))
         assert first() == "one False blue1"
         status = Path(f"/proc/{worker(lab, 'shop.py')['pid']}/status").read_text()
         assert "Seccomp:\t2" in status  # which keeps it from changing its TAP
 
-        with Version(lab, "two") as two:
+        with release(lab, "two") as two:
             two.wait_ready()
             with session(lab) as second:
                 assert (first(), second()) == ("one False blue1", "two False blue1")
@@ -175,7 +142,7 @@ def test_versions_of_an_ordinary_user_take_over_outlive_the_daemon_and_drain(sha
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_a_version_that_is_stopped_first_gives_its_addresses_back(shared, number):
-    with Version(shared, f"stopped{number}") as version:
+    with release(shared, f"stopped{number}") as version:
         version.wait_ready()
         assert "it has the addresses of its services" in version.log()
         with session(shared) as ask:  # it delays the exit
@@ -196,7 +163,9 @@ def test_a_worker_of_an_unknown_package_says_what_to_check(shared):
     ) as other:
         line = other.stderr.readline()
         other.terminate()
-    assert "other/worker.sock: No such file or directory (check --sockets, and that the daemon" in line
+    assert (
+        "other/worker.sock: No such file or directory (check that the cluster has this ServicePackage" in line
+    )
     assert other.returncode == 0
 
 
@@ -213,7 +182,7 @@ def test_what_a_drain_cuts_is_counted_after_its_worker_has_gone(shared):
         ]
 
     before = cut()
-    with Version(shared, "brief", drain_s=1) as brief:
+    with release(shared, "brief", drain_s=1) as brief:
         brief.wait_ready()
         with session(shared) as ask:
             assert ask() == "brief False blue1"
@@ -225,12 +194,12 @@ def test_what_a_drain_cuts_is_counted_after_its_worker_has_gone(shared):
 
 
 def test_a_version_takes_over_only_if_it_is_ready_in_some_vpc(shared):
-    with Version(shared, "unready", NOT_READY_IN="blue green default") as unready:
+    with release(shared, "unready", NOT_READY_IN="blue green default") as unready:
         wait_until(lambda: "service shop is not ready: the password is wrong (the previous" in shared.log())
-        assert (answer(shared), unready.ready.exists()) == ("lab False blue1", False)
+        assert (answer(shared), unready.is_ready()) == ("lab False blue1", False)
         assert "its new version waits: service shop is not ready" in worker(shared, "shop.py")["problem"]
 
-    with Version(shared, "partly", NOT_READY_IN="blue") as partly:
+    with release(shared, "partly", NOT_READY_IN="blue") as partly:
         partly.wait_ready()
         assert answer(shared) == "partly False blue1"
     wait_until(lambda: answer(shared) == "lab False blue1")
@@ -252,13 +221,18 @@ def test_garbage_ends_only_its_own_connection(shared, garbage):
     ("hello", "reason"),
     [
         ({"protocol": 2}, "it speaks protocol 2, and this node 1"),
-        ({"shard": {"number": 1, "of": 2}}, "the node expects 1 workers of the package, not 2"),
         ({"started": float("nan")}, "it was started at nan"),
     ],
 )
 def test_a_refusal_names_its_cause(shared, hello, reason):
     with Rogue(shared.socket) as rogue:
         assert reason in rogue.hello(**hello)["reason"]
+
+
+def test_a_launcher_with_another_number_of_workers_is_told_the_right_one(shared):
+    with Rogue(shared.socket) as rogue:
+        assert rogue.hello(shard={"number": 1, "of": 2}) == {"type": "workers", "count": 1}
+        assert "the node expects 1 workers of the package, not 2" in rogue.receive()[0]["reason"]
 
 
 def test_a_descriptor_that_is_no_queue_proves_no_tap(shared):

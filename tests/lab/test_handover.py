@@ -1,6 +1,6 @@
 """A second node daemon replaces the first, as in a DaemonSet with `maxSurge`.
 
-The test plays the kubelet. A process group stands for a container.
+The test plays the kubelet. A process group stands for a container. The lab's worker outlasts all daemons.
 """
 
 from __future__ import annotations
@@ -16,9 +16,18 @@ import pytest
 from juneau.node.process.node_lock import socket_path
 from juneau.packetplane.bpf import abi
 from tests.harness.measurements import effort, measure
-from tests.lab.daemon_containers import SERVING, Container, Node
+from tests.lab.daemon_containers import SERVING, Container, Node, with_fault
 from tests.lab.labcli import pod
-from tests.lab.services_lab import DNS, ECHO, check_new_pod, no_connection_lost, no_query_lost, services_lab
+from tests.lab.services_lab import (
+    DNS,
+    ECHO,
+    HERE,
+    check_new_pod,
+    no_connection_lost,
+    no_query_lost,
+    services_lab,
+)
+from tests.lab.worker_containers import Version
 from tests.manifests.manifest_text import service
 from tests.stand_ins.refusing_nft import refuse
 from tests.timing.waiting import wait_until, wait_until_gone
@@ -72,7 +81,7 @@ def test_an_upgrade_loses_no_query_and_no_connection(node):
             old.backdate_heartbeat()
             wait_until(lambda: old.passes("livenessProbe"))
             old.process.terminate()
-            wait_until(lambda: "exiting when 1 connections" in old.log())  # the worker waits for the other
+            wait_until(lambda: "exiting when 1 connections" in old.log())  # the worker keeps the other
         with no_connection_lost(lab):  # these begin during the drain, and outlast it
             assert old.process.wait(120) == 0
             wait_until_gone(node.draining)
@@ -83,7 +92,7 @@ def test_an_upgrade_loses_no_query_and_no_connection(node):
 
 @pytest.mark.parametrize(
     ("fault", "error"),
-    [("resolver", "DNS does not resolve"), ("worker", "ended with status 9"), ("firewall", "nftables")],
+    [("resolver", "DNS does not resolve"), ("firewall", "nftables")],
 )
 def test_a_broken_version_gets_no_packet(node, fault, error, monkeypatch, tmp_path):
     if fault == "firewall":
@@ -100,36 +109,45 @@ def test_a_broken_version_gets_no_packet(node, fault, error, monkeypatch, tmp_pa
 
 
 def test_dns_does_not_wait_for_a_slow_worker_once_the_old_services_are_gone(node):
-    _, services, *_ = node.lab.pids()
-    served, new = node.active.log().count(SERVING), Container(node, fault="slow worker")
-    wait_until(lambda: "has the node's lock" in new.log() and node.lab.status()["servicesPid"])
-    os.kill(services, signal.SIGKILL)
-    wait_until(lambda: "NXDOMAIN" in node.lab.in_pod("a", "dig", "+time=1", "+tries=1", "x.example").stdout)
-    assert not new.is_ready()
-    new.kill()
+    lab, served = node.lab, node.active.log().count(SERVING)
+    _, services, *_ = lab.pids()
+    os.kill(node.launcher, signal.SIGSTOP)
+    try:
+        new = Container(node, fault="patient")
+        wait_until(lambda: "has the node's lock" in new.log() and lab.status()["servicesPid"])
+        os.kill(services, signal.SIGKILL)
+        wait_until(lambda: "NXDOMAIN" in lab.in_pod("a", "dig", "+time=1", "+tries=1", "x.example").stdout)
+        assert not new.is_ready()
+        new.kill()
+    finally:
+        os.kill(node.launcher, signal.SIGCONT)
     wait_until(lambda: node.active.log().count(SERVING) > served)
 
 
-def test_a_slow_service_stops_the_rollout_and_nothing_else(node):
+def test_a_slow_service_stops_its_own_rollout_and_nothing_else(node):
     lab, old = node.lab, node.active
-    with no_query_lost(lab, DNS, ECHO), no_connection_lost(lab):
-        node.active = new = Container(node, fault="slow start")
-        wait_until(lambda: re.search("not ready: .*neighbour", new.log()) and "SIGUSR2" in new.log())
+    neighbour = f"--service={HERE}/well_behaved_service.py:Neighbour"
+    with (
+        Version(lab, "slow", neighbour, **with_fault(lab, "slow start")) as slow,
+        no_query_lost(lab, DNS, ECHO),
+        no_connection_lost(lab),
+    ):
+        waiting = wait_until(lambda: re.search(r"process (\d+) waits for SIGUSR2", slow.log()))
+        node.active = Container(node)
+        wait_until(node.active.is_ready)
+
         late = service("late", "{type: ExternalName, externalName: new.example}", "blue")
         lab.ok("apply", "-f", lab.write(late + pod("meanwhile", "blue"), "pod.yaml"))
         lab.ok("wait", "pod", "meanwhile")
-        wait_until(
-            lambda: (
-                "new.example"
-                in lab.in_pod("meanwhile", "dig", "late.default.svc.cluster.local", "CNAME").stdout
-            )
-        )
-        assert (old.is_ready(), new.is_ready()) == (True, False)
-        [slow] = new.worker_pids()
-        os.kill(slow, signal.SIGUSR2)
-        wait_until(new.is_ready)
+        dig = "dig", "late.default.svc.cluster.local", "CNAME"
+        wait_until(lambda: "new.example" in lab.in_pod("meanwhile", *dig).stdout)
+
+        assert not slow.is_ready()
+        os.kill(int(waiting[1]), signal.SIGUSR2)
+        slow.wait_ready()
+        check_new_pod(lab, "meanwhile")
     old.kill()
-    check_new_pod(lab, "meanwhile")
+    wait_until(lambda: lab.pids()[2] not in (0, int(waiting[1])))  # the lab's worker has stood by
 
 
 def test_a_deleted_daemon_serves_until_its_successor_does(node):

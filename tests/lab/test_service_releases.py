@@ -1,15 +1,15 @@
 """Starts that fail or are slow in a real worker, and new versions that meet them."""
 
-import os
-import signal
 import sys
+from contextlib import ExitStack
 
 import pytest
 
-from tests.lab.daemon_containers import SERVING, Container, Node
 from tests.lab.isolated_host import isolated_host
 from tests.lab.labcli import TWO_VPCS, pod
 from tests.lab.services_lab import no_query_lost
+from tests.lab.worker_containers import Version
+from tests.lab.workers_lab import worker
 from tests.manifests.manifest_text import subnet, vpc
 from tests.timing.waiting import wait_until
 
@@ -70,15 +70,7 @@ def test_a_failing_and_a_slow_vpc_and_then_two_releases(tmp_path):
 
         check_the_failing_vpc(lab)
         check_a_slow_vpc(lab)
-
-        node = Node(lab)
-        try:
-            node.start()
-            check_releases(node)
-        finally:
-            for container in node.containers:
-                container.kill()
-            os.kill(node.first, signal.SIGKILL)
+        check_releases(lab)
 
 
 def check_the_failing_vpc(lab):
@@ -99,24 +91,22 @@ def check_a_slow_vpc(lab):
         assert client.communicate(timeout=120) == ("one", "")
 
 
-def check_releases(node):
-    lab, old = node.lab, node.active
-    with no_query_lost(lab, ECHO, name="blue"):
-        served = old.log().count(SERVING)
-        release(lab, "broken", broken=("green", "blue"))
-        new = Container(node)
+def check_releases(lab):
+    def start(version, **options):
+        source = release(lab, version, **options)
+        within = "ip", "netns", "exec", lab.netns
+        return Version(lab, version, f"--service={source}:Shop", within=within, may_raise=True)
 
-        # It gives the node back if it learns of the failure in its first seconds, and otherwise waits.
-        cause = "start shop in VPC blue: KeyError: 'DATABASE_URL'"
-        wait_until(lambda: f"take over the node: {cause}" in new.log() or f"not ready: {cause}" in new.log())
-        assert not new.passes("readinessProbe")
-        assert lab.ok_in_pod("blue", *ASK) == "one"
-        new.kill()
-        wait_until(lambda: old.log().count(SERVING) > served)
+    with ExitStack() as running, no_query_lost(lab, ECHO, name="blue"):
+        with start("broken", broken=("green", "blue")) as new:
+            cause = "start shop in VPC blue: KeyError: 'DATABASE_URL'"
+            wait_until(lambda: f"does not take over: {cause}" in new.log())
+            assert cause in worker(lab, "shop.py")["problem"]
+            assert not new.is_ready()
+            assert lab.ok_in_pod("blue", *ASK) == "one"
 
         # Green fails in both versions, which holds nothing back.
-        release(lab, "second")
-        wait_until(Container(node).is_ready)
+        running.enter_context(start("second")).wait_ready()
         assert lab.ok_in_pod("blue", *ASK) == "second"
 
 

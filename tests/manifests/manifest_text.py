@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 OURS = "apiVersion: juneau.loutres.me/v1alpha1\n"
 
 
@@ -61,3 +63,14 @@ def plain_service(place, labels="{}"):
     metadata = f"{{name: web, namespace: {place}, labels: {labels}}}"
     spec = "{selector: {app: web}, ports: [{port: 80}]}"
     return f"apiVersion: v1\nkind: Service\nmetadata: {metadata}\nspec: {spec}\n"
+
+
+def service_package(name: str, *services: dict[str, object], **spec: object) -> str:
+    return ours("ServicePackage", name, json.dumps({"namespace": "team", "services": services} | spec))
+
+
+def worker_namespace(name: str, level: str = "restricted", subnet: str = "") -> str:
+    labels = {"pod-security.kubernetes.io/enforce": level}
+    if subnet:
+        labels["juneau.loutres.me/subnet"] = subnet
+    return f"apiVersion: v1\nkind: Namespace\nmetadata: {json.dumps({'name': name, 'labels': labels})}\n"

@@ -1,4 +1,4 @@
-"""Injects faults into the daemons of test_handover.py, which have this folder in PYTHONPATH."""
+"""Injects faults into the daemons and workers of test_handover.py, whose PYTHONPATH has this folder."""
 
 import logging
 import os
@@ -35,10 +35,10 @@ if FAULT == "slow imports" and "--take-over" in sys.orig_argv:
             signal.raise_signal(signal.SIGSTOP)
 
     sys.addaudithook(stop_at_the_first)
-if FAULT == "worker" and "juneau.worker.process.process" in sys.orig_argv:
-    os._exit(9)
-if FAULT == "slow worker" and "juneau.worker.process.process" in sys.orig_argv:
-    signal.pause()
+if FAULT in ("patient", "impatient") and "--take-over" in sys.orig_argv:
+    from juneau.node.workers import attached_worker
+
+    attached_worker._TAKEOVER_S = 3600 if FAULT == "patient" else 1
 if FAULT == "slow start" and "juneau.worker.process.process" in sys.orig_argv:
     import asyncio
 
@@ -48,7 +48,7 @@ if FAULT == "slow start" and "juneau.worker.process.process" in sys.orig_argv:
 
     async def start(self):
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, told.set)
-        print("waiting for SIGUSR2")
+        print(f"process {os.getpid()} waits for SIGUSR2", file=sys.stderr)
         await told.wait()
 
     VirtualService.start = start
