@@ -14,11 +14,8 @@ import pytest
 
 from juneau.node.process.handover import Handovers, drain
 from juneau.node.workers.channel_to_worker import NoAnswer
-from juneau.supervision.worker_program import WorkerProgram
 from juneau.testing.network import Network
 from juneau.worker.process import draining
-
-NO_WORKERS = WorkerProgram((), None)
 
 
 def node_with(rows: Any, work: Any = set) -> Any:
@@ -52,7 +49,6 @@ async def test_a_successor_that_is_still_starting_gets_more_than_the_drain_time(
         lambda: AsyncMock(start=lambda **_: forever()),
         forever,
         0.1,
-        NO_WORKERS,
     )
     signalled = asyncio.Event()
     signalled.set()

@@ -8,6 +8,7 @@ import pytest
 
 from juneau.node.process import node_lock
 from juneau.node.process.announcement import Announcement
+from tests.timing.waiting import until
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])
@@ -21,7 +22,7 @@ async def test_a_daemon_that_is_about_to_exit_leaves_it_to_the_respawned_one(
     if is_leaving:
         lock.leave()
     crashed.close()
-    standing_by = asyncio.create_task(lock.stand_by(on_replaced=pytest.fail))
+    standing_by = asyncio.create_task(lock.stand_by())
     await asyncio.sleep(0)
     assert lock.is_held != is_leaving
     monkeypatch.setattr(node_lock, "_LEAVING_DELAY_S", 0)
@@ -35,13 +36,12 @@ async def test_a_daemon_that_stands_by_hears_when_the_services_of_its_successor_
     lock = node_lock.NodeLock("tap", tmp_path / "control")
     monkeypatch.setattr(lock, "try_acquire", lambda: False)
     lock._successor, link = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    replaced = asyncio.Event()
     with lock._successor, link:
-        standing_by = asyncio.create_task(lock.stand_by(replaced.set))
+        standing_by = asyncio.create_task(lock.stand_by())
         await asyncio.sleep(0)
-        assert not replaced.is_set()
+        assert lock.replaced_at is None
         link.send(node_lock._SERVING)
-        await replaced.wait()
+        await until(lambda: lock.replaced_at is not None)
         link.send(node_lock._LEAVING)
         await standing_by
 

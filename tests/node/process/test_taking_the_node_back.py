@@ -9,7 +9,6 @@ import pytest
 from juneau.node.process import handover
 from juneau.node.process.handover import Handovers
 from juneau.packetplane import PlaneError
-from juneau.supervision.worker_program import WorkerProgram
 from juneau.testing.network import Network
 
 
@@ -32,9 +31,9 @@ class Process:
         self.daemons = []
         self.reported = []
         self._successors = asyncio.Queue()
-        self.lock = Mock(wait_for_successor=self._successors.get, stand_by=lambda _: asyncio.sleep(1))
+        self.lock = Mock(wait_for_successor=self._successors.get, stand_by=lambda: asyncio.sleep(1))
         readiness = Mock(keep_touching=forever, set=self.reported.append)
-        self._handovers = Handovers(self.lock, readiness, self._make, forever, 0, WorkerProgram((), None))
+        self._handovers = Handovers(self.lock, readiness, self._make, forever, 0)
 
     def _make(self):
         daemon = AsyncMock(start=AsyncMock(side_effect=self.start_error))

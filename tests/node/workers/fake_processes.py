@@ -264,7 +264,8 @@ class Rig:
 
     @property
     def regression(self):
-        return self.worker.regression_of(f"v{len(self.launchers) - 1}")
+        """Why the newest process must not take over."""
+        return self.worker.problem or self.worker._replacement.regression(self.worker._processes.latest)
 
     async def start_version(self, *vpc_ids):
         """Start a launcher, and return its process once that is ready in these VPCs."""

@@ -30,6 +30,7 @@ from juneau.packetplane import PlaneSettings
 from juneau.services import VpcService, get_readiness
 from juneau.services.packages import ServicePackage
 from juneau.supervision.config import WorkerConfig
+from juneau.worker.members import declaration_of
 from juneau.worker.process.process import WorkerProcess
 from juneau.worker_protocol import messages
 from juneau.worker_protocol.attachment import (
@@ -66,7 +67,8 @@ IDENTITY = PodIdentity("ada", "web", "u3", "default", "n1", {"app": "web"})
 STATUS = ProcessStatus(4242, is_silent=False, has_served=True, usage=(Usage(Resource.FILES, 40, 4096),))
 
 LAUNCHER = [
-    ("from launcher", ("hello", PROTOCOL, Hello("shop-x7k2p", 1234.5, Shard(1, 2)))),
+    ("from launcher", ("hello", PROTOCOL, Hello("shop-x7k2p", 1234.5, Shard(1, 2), "1.2"))),
+    ("to launcher", ("workers", 2)),
     (
         "to launcher",
         ("welcome", PROTOCOL, NodeSettings(1450, True, 100, 200, {"shop": IPv4Address("169.254.170.2")})),
@@ -77,6 +79,7 @@ LAUNCHER = [
     ("to launcher", ("attached", 1, TapInfo("jw01234567-0", 31, Link(1450, True, True)))),
     ("from launcher", ("process", 1, STATUS)),
     ("to launcher", ("regression", "a reason")),
+    ("to launcher", ("differs", "a difference")),
     ("to launcher", ("serving", 1)),
     ("from launcher", ("count", "worker.restarts", 1)),
     ("to launcher", ("replaced", 1)),
@@ -145,6 +148,7 @@ async def converse(commands, requests):
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     config = WorkerConfig(ServicePackage("shop", ()), None, PlaneSettings(), {}, (tap.fileno(),))
     process = WorkerProcess(config, [Shop()])
+    process.checksums = {"shop": declaration_of(Shop()).checksums()}
     process.obey(("attach",), [theirs.detach()])
     reports = []
 

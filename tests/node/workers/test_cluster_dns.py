@@ -69,7 +69,7 @@ def test_the_operators_address_needs_no_service_and_takes_precedence():
     view = ClusterView()
     view.put(Service("kube-system", "kube-dns", cluster_ip=DNS.address))
     named = parse_cluster_dns("169.254.20.10")
-    assert nameservers.cluster_dns(view, is_in_lab=False, named=named) == DNS._replace(address=named)
+    assert list(nameservers.candidates(view, named)) == [DNS._replace(address=named)]
 
 
 @pytest.mark.parametrize("text", ["kube-dns", "fd00::a", "127.0.0.53", "0.0.0.0"])

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
-from juneau.cli.kubectl import virtual_service_checks
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.api.resources import Pod
 from juneau.control.store.interface import Unavailable
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.worker_state import WorkerState
-from juneau.supervision.settings import ServiceOptions
 from juneau.worker_protocol.shard import Shard
-from tests.timing.waiting import until
 
-RUNS = WorkerState("note", "1.2", frozenset(["note"]), {}, Shard(), 0, True, "", (), {})
+RUNS = WorkerState("note", frozenset(["note"]), {}, Shard(), 0, True, "", (), {}, version="1.2")
 REFUSED = "start note: no password"
 
 
@@ -111,21 +106,33 @@ def test_a_worker_explains_only_its_own_services_and_vpcs():
     assert [worker.why_not(*each, "a") for each in asked] == ["it is blocked", "", ""]
 
 
-@pytest.mark.parametrize(("states", "installed"), [([RUNS], "note"), ([], "none")])
-async def test_the_audit_names_a_package_of_the_values_that_is_not_installed(server, states, installed):
-    options = ServiceOptions(
-        workers={"notes": 2} | {each.package: 1 for each in states}, memory={"notes": 64}
-    )
+@pytest.mark.parametrize(
+    ("state", "reason", "message"),
+    [
+        ({}, "Running", "version 1.2 in Pod team/note-x runs"),
+        ({"is_attached": False, "problem": "it is gone"}, "NoWorker", "no Pod of its DaemonSet is attached"),
+        (
+            {"difference": "its code differs", "new_version_problem": REFUSED},
+            "DeclarationDiffers",
+            "version 1.2 in Pod team/note-x runs, but its code differs",
+        ),
+        (
+            {"new_version_problem": REFUSED},
+            "RolloutStopped",
+            f"version 1.2 in Pod team/note-x runs, but cannot be replaced: {REFUSED}",
+        ),
+    ],
+)
+async def test_the_condition_of_a_declared_package_names_its_pod(server, state, reason, message):
     conditions = PackageConditions(server, "juneau-system/daemon", server.objects)
-    running = asyncio.create_task(conditions.run(AsyncMock(return_value=states), options))
-    await until(lambda: len(written(server)) > len(states))
-    running.cancel()
-    [pod] = server.objects.all(Pod)
-    daemon = SimpleNamespace(name=pod.name, status=pod.status, is_ready=True)
-    [finding] = virtual_service_checks.check_packages_on_node(
-        SimpleNamespace(daemon_pod=lambda node: daemon), "n1"
-    )
-    assert finding.cause == (
-        "package notes on node n1: it is not installed, but is named in serviceWorkers, serviceMemoryMiB"
-        f" of the chart's values (packages: {installed})"
-    )
+    await conditions.update([RUNS._replace(pod="team/note-x", **state)])
+    assert written(server) == [(str(reason == "Running"), reason, message)]
+
+
+async def test_the_condition_of_a_deleted_package_is_removed(server):
+    conditions = PackageConditions(server, "juneau-system/daemon", server.objects)
+    await conditions.update([RUNS])
+    server.request.side_effect = None
+    await conditions.update([])
+    removal = {"type": "package.juneau.loutres.me/note", "$patch": "delete"}
+    assert server.request.call_args.args[2] == {"status": {"conditions": [removal]}}

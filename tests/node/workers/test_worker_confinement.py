@@ -39,7 +39,7 @@ def namespaces_entered(monkeypatch):
     """Record the namespace of each call to nftables, instead of making the call."""
     entered = []
     monkeypatch.setattr(workers_module, "run_inside", lambda netns, work: entered.append(netns) or True)
-    monkeypatch.setattr(workers_module, "package_socket", MagicMock(accept_launchers=AsyncMock()))
+    monkeypatch.setattr(workers_module, "PackageSocket", Mock(return_value=AsyncMock()))
     return entered
 
 

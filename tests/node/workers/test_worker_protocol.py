@@ -21,7 +21,7 @@ from tests.node.workers.fake_processes import BLUE, FakeLink, with_rig
 
 STORED = Path(__file__).parents[2] / "promises/stored"
 UNKNOWN = {"type": "of a later release", "field": [1]}
-FREE_KEYS = ("labels", "selector", "link_local", "events")
+FREE_KEYS = ("labels", "selector", "link_local", "events", "checksums")
 """The fields whose objects are mappings, in which each key counts. So are the `settings` of a named object.
 """
 
@@ -100,7 +100,7 @@ async def test_a_process_answers_the_stored_commands_as_it_did(stored, is_from_l
     reports, process = await protocol_samples.converse(commands, requests)
 
     for expected in stored["from process"]:
-        if expected["type"] in ("services", "vip", "port", "pong"):
+        if expected["type"] in ("declaration", "services", "vip", "port", "pong"):
             assert any(has_all_of(each, expected) for each in reports), expected
     for request in requests:
         rows = rows_of(reports, request["number"])
@@ -130,7 +130,7 @@ async def test_the_daemon_understands_the_stored_reports(stored, is_from_later_r
     process = ProcessHandle(Mock(throttle=Throttle()), Streams(reader, writer, -1), 31, ProcessStatus())
 
     assert await process.closed == ""
-    assert process.services == ["shop"]
+    assert process.services == list(process.checksums) == ["shop"]
     assert [str(each.addr) for each in process.requests if isinstance(each, ServiceSpec)] == [
         "10.80.0.5:80/tcp"
     ]

@@ -521,6 +521,38 @@ async def test_a_process_that_does_not_attach_is_replaced_only_by_a_version_that
     rig.assignments.pause.assert_not_called()
 
 
+@pytest.mark.parametrize(
+    ("successor", "problem"),
+    [("none", "worker shop is not attached to this node"), ("fails", "no database"), ("works", "")],
+)
+@with_rig()
+async def test_a_daemon_takes_over_from_a_process_that_does_not_attach_only_with_a_successor(
+    rig, successor, problem
+):
+    rig.inherited = {BLUE: 77}
+    verdict = asyncio.create_task(rig.worker.why_not_take_over())
+    if successor != "none":
+        rig.start_launcher()
+        await asyncio.sleep(5)
+        assert not verdict.done()
+        [new] = rig.processes
+        if successor == "fails":
+            new.report_start(BLUE, "no database")
+        new.become_ready(*[BLUE] * (successor == "works"))
+    assert await verdict == problem
+
+
+@with_rig()
+async def test_a_daemon_takes_over_at_once_if_no_process_has_addresses_or_that_one_attaches(rig):
+    async with asyncio.timeout(1):
+        assert await rig.worker.why_not_take_over() == ""
+    await rig.serve_first(BLUE)
+    await rig.stop_daemon()
+    rig.start_daemon()
+    async with asyncio.timeout(5):
+        assert await rig.worker.why_not_take_over() == ""
+
+
 @with_rig()
 async def test_a_process_is_replaced_with_its_tap_if_the_next_daemon_has_another_mtu(rig):
     first = await rig.serve_first(BLUE)
