@@ -93,10 +93,7 @@ def test_without_the_permission_it_says_that_it_has_not_checked():
         raise Forbidden("no permission")
 
     report = audit(refuse)
-    assert report.facts["not checked"] == [
-        "Cilium's settings, if the cluster has Cilium: no permission",
-        "whether third-party packages are confined: no permission",
-    ]
+    assert report.facts["not checked"] == ["Cilium's settings, if the cluster has Cilium: no permission"]
     assert report.problems == []
 
 

@@ -1,4 +1,4 @@
-"""`kubectl juneau audit` names a node whose kernel rejects the BPF programs, or lacks Landlock."""
+"""`kubectl juneau audit` names a node whose kernel rejects the BPF programs."""
 
 import pytest
 
@@ -42,17 +42,3 @@ def test_a_stopped_rollout_quotes_no_event_of_an_earlier_pod(cluster, created, c
 
 def test_a_node_that_has_recovered_is_no_problem(cluster):
     assert audit(cluster) == []
-
-
-def test_a_replica_without_landlock_is_named_while_it_exists(cluster):
-    record = "2020-01-02T00:00:00+00:00 Function not implemented"
-    data = {"no-landlock.webhook": record, "no-landlock.deleted": record}
-    config_map = {"metadata": {"name": "juneau-webhook-packages"}, "data": data}
-    items = cluster.items
-    ours = ("configmaps", "--namespace=juneau-system")
-    cluster.items = lambda *arguments: [config_map] if arguments == ours else items(*arguments)
-
-    [warning] = [text for text in cluster.run("audit").facts["warning"] if "Landlock" in text]
-
-    assert warning.startswith("third-party packages can read the token of Pod juneau-system/webhook")
-    assert "no Landlock on node webhook: Function not implemented" in warning

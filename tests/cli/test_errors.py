@@ -28,6 +28,13 @@ def as_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("JUNEAU_LAB", raising=False)
 
 
+@pytest.mark.parametrize("flag", ["--service=shop:Shop", "--service-workers=shop=2"])
+def test_a_clusters_daemon_runs_no_package(as_root: None, flag: str):
+    code, _, err = run("node", "--name=one", flag)
+    assert code == 2
+    assert "on a cluster, a package runs as a DaemonSet" in err
+
+
 def test_commands_use_the_node_daemon_if_no_lab_is_up(
     as_root: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):

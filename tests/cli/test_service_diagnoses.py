@@ -16,7 +16,7 @@ from juneau.model.virtual_service_settings import ServiceSettings, SettingsPart
 from juneau.node.process.package_conditions import PackageConditions
 from juneau.node.workers.worker_state import WorkerState
 from juneau.worker_protocol.shard import Shard
-from tests.cli.simulated_cluster import READY, network, ours, pod, world
+from tests.cli.simulated_cluster import READY, core, network, ours, pod, world
 
 ADDRESS = "10.80.0.4"
 
@@ -154,10 +154,51 @@ def test_audit_shows_versions_and_the_nodes_where_a_package_fails(cluster):
     assert causes(cluster, "audit") == ["package note on node two: version 1 has failed: no password"]
 
 
+def declare(cluster):
+    cluster.apply(
+        team("restricted"), ours("ServicePackage", "shop", namespace="team", services=[{"name": "shop"}])
+    )
+
+
+def team(level):
+    return core("Namespace", "team", labels={"pod-security.kubernetes.io/enforce": level})
+
+
+def report_worker(cluster, node, **state):
+    server = AsyncMock()
+    worker = WorkerState("shop", frozenset(["shop"]), {}, Shard(), 0, True, "", (), {}, version="2", **state)
+    asyncio.run(PackageConditions(server, f"juneau-system/{node}", cluster.store.objects).update([worker]))
+    own_pod(cluster, node, node, *server.request.call_args.args[2]["status"]["conditions"])
+
+
+def test_audit_shows_one_version_for_the_pods_of_all_nodes(cluster):
+    declare(cluster)
+    for node in ("one", "two"):
+        report_worker(cluster, node, pod=f"team/shop-{node}")
+    report = cluster.run("audit")
+    assert (report.facts["package"], report.problems) == (["shop: version 2 runs on one, two"], [])
+
+
+def test_audit_says_where_the_missing_worker_of_a_declared_package_should_be(cluster):
+    declare(cluster)
+    report_worker(cluster, "two", is_attached=False)
+    [problem] = cluster.run("audit").problems
+    assert problem["cause"] == "package shop on node two: no Pod of its DaemonSet is attached"
+    assert "kubectl get pods -n team -l app=shop -o wide" in str(problem)
+
+
+def test_audit_names_a_package_whose_namespace_is_no_longer_restricted(cluster):
+    declare(cluster)
+    cluster.apply(team("privileged"))
+    assert causes(cluster, "audit") == [
+        "ServicePackage shop: Namespace team does not enforce the Pod Security level restricted"
+    ]
+
+
 def test_audit_shows_why_a_service_is_not_ready(cluster):
     server = AsyncMock()
     reasons = {("note", "blue"): "no database"}
-    worker = WorkerState("note", "2", frozenset(["note"]), {}, Shard(), 0, True, "", (), {}, reasons)
+    worker = WorkerState("note", frozenset(["note"]), {}, Shard(), 0, True, "", (), {}, reasons, version="2")
     asyncio.run(PackageConditions(server, "juneau-system/one", cluster.store.objects).update([worker]))
     own_pod(cluster, "one", "one", *server.request.call_args.args[2]["status"]["conditions"])
     assert causes(cluster, "audit") == [

@@ -62,6 +62,7 @@ ROWS = [
 OTHER_LISTS = {
     # Each entry adds an address, a port or a route. Without the list there is none.
     *("egressAddresses", "routedCIDRs", "endpointPool.cidrs", "clusterPorts", "routes", "dnsNames"),
+    *("services", "identityServices"),
     # These grant nothing.
     *("vpcs", "sources", "virtualServices.dns.forward", "virtualServices.ntp.upstreams"),
     "virtualServices.proxy.deny",

@@ -32,7 +32,8 @@ def test_a_registration_names_code_for_its_own_kind(kind: type[res.Resource]):
 
 def test_exactly_the_custom_resources_that_users_write_have_a_role():
     with_role = {kind for kind in res.ALL if kind.registration.user_role}
-    assert with_role == set(CUSTOM_KINDS) & set(res.USER_KINDS)
+    of_cluster_admins = {res.ServicePackage}
+    assert with_role == set(CUSTOM_KINDS) & set(res.USER_KINDS) - of_cluster_admins
 
 
 def test_the_chart_is_up_to_date():

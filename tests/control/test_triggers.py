@@ -18,7 +18,16 @@ from juneau.control.store.interface import StoreError
 from tests.control.cluster import Cluster, node, parse
 from tests.control.controller_manifests import GATEWAY, attachment
 from tests.control.remote_store import RemoteStore
-from tests.manifests.manifest_text import backends, endpoint, namespace, ours, subnet, vpc, with_ip
+from tests.manifests.manifest_text import (
+    backends,
+    endpoint,
+    namespace,
+    ours,
+    service_package,
+    subnet,
+    vpc,
+    with_ip,
+)
 
 _FLUX = {"kustomize.toolkit.fluxcd.io/name": "tenants"}
 """With this label, an object can be deleted while it is in use."""
@@ -59,6 +68,7 @@ BASE = [
     _record("{podSelector: {namespace: default, selector: {matchLabels: {app: web}}}}"),
     with_ip("web", owner="green"),
     endpoint("web", "blue"),
+    service_package("shop", {"name": "shop"}),
     *(_pod(f"p{number}") for number in range(8)),
     _pod("db", owners=(_STATEFUL_SET,)),
 ]
@@ -99,6 +109,10 @@ OTHER_CHANGES = [
     _routes("{dst: 0.0.0.0/0, via: {type: natGateway, natGateway: out}}"),
     _routes("{dst: 192.168.7.0/24, via: {type: router, router: {namespace: default, name: web}}}"),
     backends("web", pod="p0").replace("10.244.0.9", "10.80.0.5"),
+    service_package("shop", {"name": "shop", "offset": 6}),
+    service_package("shop", {"name": "shop", "disabledByDefault": True}),
+    service_package("rival", {"name": "rival", "offset": 6}, {"name": "second"}),
+    vpc("green", "{virtualServices: {shop: {enabled: true}}}"),
 ]
 _WITH_STATUS = [
     kind
@@ -106,7 +120,7 @@ _WITH_STATUS = [
     if issubclass(kind, res.CustomResource) and kind.registration.controller
 ]
 _OF_PODS = [res.Pod, res.NetworkInterface, res.NetworkEndpoint, res.AllocationClaim, res.AllocationLease]
-_DELETED = [*_WITH_STATUS, res.Service, res.EndpointSlice, res.Node]
+_DELETED = [*_WITH_STATUS, res.Service, res.EndpointSlice, res.Node, res.ServicePackage]
 _position = st.integers(0, 30)
 STEP = st.one_of(
     st.tuples(st.just("write_pod"), st.integers(0, len(POD_CHANGES) - 1)),

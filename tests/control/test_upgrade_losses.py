@@ -4,16 +4,17 @@ import json
 import shlex
 
 import pytest
-from juneau.model.settings_questions import NoVerdict
 
 from juneau.control import upgrade_losses
 from juneau.control.api import resources as res
+from juneau.control.api.declared_settings import settings_class
 from juneau.control.api.graph.object_index import Objects
 from juneau.control.store.parsing import read
 from juneau.control.upgrade_losses import ACCEPTED
 from juneau.model.addressing import InstalledService
+from juneau.model.settings_schema import schema_of
 from juneau.model.tenant_trust import Tenancy
-from juneau.model.virtual_service_settings import ServiceSettings
+from juneau.model.virtual_service_settings import ServerAddress, ServiceSettings
 from juneau.services.built_in.dns.settings import DnsSettings
 from tests.cli.simulated_cluster import core, network, ours, pod, service
 
@@ -129,15 +130,13 @@ def test_the_printed_servers_are_exactly_those_in_use():
     assert report(*items, accepting("vpc/blue")) == ""
 
 
-def test_settings_that_a_package_cannot_check_stop_the_upgrade_until_the_operator_accepts_that():
-    class Broken(ServiceSettings):
-        def named_servers(self):
-            raise NoVerdict("it has crashed\n  kubectl delete vpc blue")
+def test_a_server_in_the_settings_of_a_declared_service_stops_the_upgrade():
+    class Mail(ServiceSettings):
+        relay: ServerAddress = ""
 
-    vpc = ours("Vpc", "blue", virtualServices={"mail": {}})
-    services = [InstalledService("mail", settings=Broken)]
+    vpc = ours("Vpc", "blue", virtualServices={"mail": {"relay": "smtp.example:25"}})
+    services = [InstalledService("mail", settings=settings_class(schema_of(Mail), True))]
     text = report(vpc, services=services)
-    assert "it has crashed" in text
-    assert "\n  kubectl delete" not in text
-    assert "'tenancy.allowedServers=[]'" in text
-    assert report(vpc, accepting("vpc/blue"), services=services) == ""
+    assert "smtp.example:25: spec.virtualServices.mail.relay of Vpc blue" in text
+    assert """'tenancy.allowedServers=["smtp.example:25"]'""" in text
+    assert report(vpc, wanted=Tenancy(True, ("smtp.example:25",)), services=services) == ""
