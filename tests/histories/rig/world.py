@@ -257,6 +257,8 @@ class World:
             old.wait()
         if release == "current":
             self._timeline.delete("Previous", node)
+        else:
+            self._cluster.stop_worker(node)
 
     # Waiting
 
