@@ -289,12 +289,9 @@ def test_a_wrong_file_is_named(values, cause):
 
 @pytest.mark.api
 @pytest.mark.slow
-def test_kubernetes_takes_the_manifests_and_the_pod_is_restricted(plane, tmp_path):
+def test_kubernetes_takes_the_manifests_and_the_pod_is_restricted(plane):
     def apply(text):
-        (tmp_path / "objects.yaml").write_text(text)
-        return plane.kubectl(
-            "apply", "--warnings-as-errors", "-f", str(tmp_path / "objects.yaml"), check=False
-        )
+        return plane.kubectl("apply", "--warnings-as-errors", "-f", "-", text=text, check=False)
 
     def get(name):
         return json.loads(plane.kubectl("get", "-n=team", name, "-o=json").stdout)
@@ -307,7 +304,7 @@ def test_kubernetes_takes_the_manifests_and_the_pod_is_restricted(plane, tmp_pat
 
     arguments = IMAGE, *ALL_OPTIONS
     done = apply(run(*arguments, values=OTHER_VALUES).stdout)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout
     written = printed(*arguments, values=OTHER_VALUES)
     stored, wanted = (
         ServicePackage.model_validate(each).spec
@@ -325,5 +322,5 @@ def test_kubernetes_takes_the_manifests_and_the_pod_is_restricted(plane, tmp_pat
         )
 
     done = create_pod("worker")
-    assert done.returncode == 0, done.stderr
-    assert "violates PodSecurity" in create_pod("control", hostNetwork=True).stderr
+    assert done.returncode == 0, done.stdout
+    assert "violates PodSecurity" in create_pod("control", hostNetwork=True).stdout

@@ -236,7 +236,6 @@ def _of_controller(used: dict[str, Any], deleted: dict[str, Any]) -> Iterator[At
     networks = "juneau-controller-networks"
     yield Attempt(ADMITTED, "PATCH", f"{OURS}/routetables/table", OWNED)
     yield Attempt("juneau-metadata", "PATCH", f"{OURS}/routetables/table", HELD)
-    yield from _of_package_records("controller")
     yield Attempt(ADMITTED, "POST", f"{OURS}/vpcs", _ours("Vpc", "default", {}))
     yield Attempt(networks, "POST", f"{OURS}/vpcs", _ours("Vpc", "another", {}))
     released, opened = {"metadata": {"finalizers": []}}, {"spec": {"apiServer": True}}
@@ -309,18 +308,10 @@ def _of_node() -> Iterator[Attempt]:
 _SECRET: Final = "/api/v1/namespaces/juneau-system/secrets/juneau-webhook"
 
 
-def _of_package_records(part: str) -> Iterator[Attempt]:
-    path = f"/api/v1/namespaces/juneau-system/configmaps/juneau-{part}-packages"
-    yield Attempt(ADMITTED, "PATCH", path, {"data": {"a": "[]"}})
-    for change in (OWNED, HELD, LABELLED, ANNOTATED, {"immutable": True}):
-        yield Attempt("juneau-metadata", "PATCH", path, change)
-
-
 def _of_webhook(secret: dict[str, Any]) -> Iterator[Attempt]:
     def set_(field: str, value: Any) -> list[dict[str, Any]]:
         return [{"op": "add", "path": f"/webhooks/{field}", "value": value}]
 
-    yield from _of_package_records("webhook")
     either = "juneau-metadata|juneau-webhook"
     yield Attempt(ADMITTED, "PUT", _SECRET, _with(secret, {"data": {"ca.crt": "YQ=="}}))
     for change in (OWNED, HELD, LABELLED, ANNOTATED, {"immutable": True}):
@@ -348,6 +339,8 @@ def _of_webhook(secret: dict[str, Any]) -> Iterator[Attempt]:
 
 # Users with the role `edit`, under tenancy.strict
 
+_PRIORITY_CLASSES: Final = "/apis/scheduling.k8s.io/v1/priorityclasses"
+
 
 async def check_tenants(plane: ControlPlane) -> None:
     """The webhooks must admit everything. Namespace `selected` has a Pod in a Subnet, but not the label."""
@@ -355,13 +348,15 @@ async def check_tenants(plane: ControlPlane) -> None:
     async with ClusterConnection(plane.admin) as admin, ClusterConnection(plane.kubeconfig("ada")) as ada:
         stored = [("/api/v1/namespaces/selected/pods", _pod("inside", "red"))]
         stored.append(("/api/v1/nodes", {"metadata": {"name": "own"}}))
+        for name in ("juneau-worker-shop", "batch"):
+            stored.append((_PRIORITY_CLASSES, {"metadata": {"name": name}, "value": 1000}))
         for name, labels in places.items():
             await admin.request("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
             plane.kubectl("create", "rolebinding", "ada", f"-n={name}", "--clusterrole=edit", "--user=ada")
             plane.kubectl("wait", "--for=create", "serviceaccount/default", f"-n={name}", "--timeout=2m")
             stored.append((f"/api/v1/namespaces/{name}/pods", _pod("web", labels.get(f"{J}subnet", ""))))
             stored.append((f"/api/v1/namespaces/{name}/services", _service("web")))
-        attempts = [*_proxy_requests(), *_volumes(), *_probes()]
+        attempts = [*_proxy_requests(), *_volumes(), *_priorities(), *_probes()]
 
         async def follows(expected: str) -> bool:
             return await outcome(ada, attempts[-1]) == expected
@@ -452,6 +447,16 @@ def _labels() -> Iterator[Attempt]:
     ):
         pod = _pod("new", "red", affinity=affinity)
         yield Attempt(expected, "POST", "/api/v1/namespaces/labelled/pods", pod)
+
+
+def _priorities() -> Iterator[Attempt]:
+    for expected, namespace, subnet, name in (
+        ("juneau-tenancy", "labelled", "red", "juneau-worker-shop"),
+        (ADMITTED, "labelled", "red", "batch"),
+        (ADMITTED, "ordinary", "", "juneau-worker-shop"),
+    ):
+        pod = _pod("new", subnet, priorityClassName=name)
+        yield Attempt(expected, "POST", f"/api/v1/namespaces/{namespace}/pods", pod)
 
 
 def _node_affinity(term: dict[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
+from juneau.control import upgrade_packages
 from juneau.control.api.cluster_settings import Installation
 from tests.docs.doc_blocks import ROOT
 from tests.manifests.helm_template import objects, template
@@ -144,54 +144,23 @@ def test_aks_leaves_each_webhook_configuration_alone() -> None:
     assert annotations == [{"admissions.enforcer/disabled": "true"}] * 3
 
 
-def test_the_options_of_services_go_only_to_the_components_that_need_them() -> None:
-    text = template("--set=serviceSecrets.a=keys,serviceWorkers.a=2,serviceAddresses.b=169.254.200.1").stdout
-    for once in ("--service-workers=a=2", "--service-secret=a=/etc/juneau/secrets/a", 'secretName: "keys"'):
-        assert text.count(once) == 1
-    assert text.count("- --service-address=b=169.254.200.1\n") == 2
+@pytest.mark.parametrize(
+    "value",
+    [
+        *("services.a=a:1", "serviceEnv.a.B=c", "serviceSecrets.a=keys", "serviceReloadOnSecret.a=true"),
+        *("serviceState.a=true", "serviceWorkers.a=2", "serviceMemoryMiB.a=2048", "serviceTmpMiB.a=0"),
+        *("serviceMetrics.a=true", "serviceAddresses.a=169.254.200.1"),
+    ],
+)
+def test_a_value_for_a_package_is_refused_with_the_steps(value: str) -> None:
+    refusal = template(f"--set={value}").stderr
+    assert f"{value.partition('.')[0]}: the chart no longer runs packages of services" in refusal
+    assert upgrade_packages.STEPS in refusal
 
 
-def test_only_a_granted_package_gets_a_state_directory() -> None:
-    text = template("--set=serviceState.a=true,serviceState.b=false").stdout
-    assert text.count("--service-state") == text.count("- --service-state=a=/var/lib/juneau/state/a\n") == 1
-
-
-def test_only_a_package_with_a_secret_can_be_reloaded_for_it() -> None:
-    values = "--set=serviceReloadOnSecret.a=true,serviceReloadOnSecret.b=false"
-    assert "the package a has no Secret" in template(values).stderr
-    text = template(values, "--set=serviceSecrets.a=keys").stdout
-    assert re.findall(r"--service-reload-on-secret=(.*)", text) == ["a"]
-
-
-def test_a_package_gets_its_own_limits_and_metrics() -> None:
-    values = "serviceMemoryMiB.a=2048,serviceTmpMiB.a=0,serviceMetrics.a=true,serviceMetrics.b=false"
-    flags = re.findall(
-        r"- (--service-(?:memory|tmp|metrics).*)",
-        template("-s=templates/node.yaml", f"--set={values}").stdout,
-    )
-    assert flags == ["--service-memory=a=2048", "--service-tmp=a=0", "--service-metrics=a"]
-
-
-def test_each_container_that_imports_a_package_gets_its_variables_as_text(tmp_path: Path) -> None:
-    given = {"a": {"URL": 'x: "y" $(NODE) $$ \\\n<ü>'}}
-    (values := tmp_path / "values.json").write_text(json.dumps({"serviceEnv": given, "renderHooks": True}))
-    found = {
-        each["metadata"]["name"]: json.loads(variable["value"].replace("$$", "$"))
-        for each in yaml.safe_load_all(template(f"--values={values}").stdout)
-        if each and each["kind"] in ("DaemonSet", "Deployment")
-        for container in each["spec"]["template"]["spec"]["containers"]
-        for variable in container.get("env", ())
-        if variable["name"] == "JUNEAU_SERVICE_ENV" and "$" not in variable["value"].replace("$$", "")
-    }
-    parts = "node", "controller", "webhook", "preflight"
-    assert found == {f"juneau-{part}": given for part in parts}
-
-
-def test_describers_get_the_memory_of_workers() -> None:
-    text = template("--set=renderHooks=true,serviceMemoryMiB.a=2048,node.workerMemoryMiB=512").stdout
-
-    # The daemon, the controller, the webhook, the preflight and its check of the objects
-    assert len(re.findall(r"- --worker-memory=512\n +- --service-memory=a=2048\n", text)) == 5
+def test_only_the_daemon_gets_the_memory_of_built_in_services() -> None:
+    text = template("--set=renderHooks=true,node.workerMemoryMiB=512").stdout
+    assert re.findall(r"--worker-memory=(.*)", text) == ["512"]
 
 
 def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> None:
@@ -217,14 +186,6 @@ def test_the_kustomize_base_is_the_chart_with_its_defaults(tmp_path: Path) -> No
         ("--set=image.repository=juneau:1", "repository"),
         ("--set=image.digest=latest", "digest"),
         ("--set=node.maxUnavailable=0", "maxUnavailable"),
-        ("--set=services.My_Service=x", "My_Service"),
-        ("--set=services.tally=x --kube-version=1.33.0", "need Kubernetes 1.35"),
-        ("--set=serviceMemoryMiB.a=63", "serviceMemoryMiB"),
-        ("--set=serviceEnv.a.PYTHONPATH=x", "PYTHONPATH"),
-        ("--set=serviceWorkers.a=17", "serviceWorkers"),
-        ("--set=serviceAddresses.a=10.0.0.1", "serviceAddresses"),
-        ("--set=serviceAddresses.a=169.254.77.1", "juneau uses 169.254.77.0/24"),
-        ("--set=serviceAddresses.a=169.254.200.1,serviceAddresses.b=169.254.200.1", "service a has"),
         ("--namespace=default", "--namespace juneau-system"),
     ],
 )

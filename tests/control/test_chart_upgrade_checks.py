@@ -10,9 +10,12 @@ import pytest
 import yaml
 
 from juneau import __version__
+from juneau.control import upgrade_packages
 from tests.control.bare_plane import INSTALL, helm
 from tests.control.bare_plane import plane as plane
+from tests.control.installed import DEPLOY
 from tests.manifests.helm_template import objects, template
+from tests.manifests.manifest_text import service_package, subnet, vpc, worker_namespace
 
 pytestmark = [pytest.mark.api, pytest.mark.slow]
 
@@ -83,6 +86,34 @@ def test_the_preflight_asks_a_running_image_for_its_version(plane, tmp_path):
         assert run_container(container, tmp_path, f"echo juneau {version}").returncode == 0
 
 
+def test_the_check_of_objects_stops_until_a_running_service_is_declared(plane, tmp_path):
+    def apply(*documents):
+        (tmp_path / "objects.yaml").write_text("---\n".join(documents))
+        plane.kubectl("apply", "-f", str(tmp_path / "objects.yaml"))
+
+    def check():
+        command = JUNEAU, "check-upgrade", f"--kubeconfig={plane.admin}"
+        return subprocess.run(command, capture_output=True, text=True, timeout=300)
+
+    helm(plane, *INSTALL, "--no-hooks")
+    plane.kubectl("delete", "mutatingwebhookconfigurations,validatingwebhookconfigurations", "--all")
+    plane.kubectl("delete", "crd/servicepackages.juneau.loutres.me")  # 0.13.0 lacks it
+    apply(vpc("blue"), subnet("blue", "blue"))
+    status = {"status": {"services": [{"name": "shop", "address": "10.80.0.5", "mac": "0a:58:0a:50:00:05"}]}}
+    plane.kubectl("patch", "subnet/blue", "--subresource=status", "--type=merge", "-p", json.dumps(status))
+
+    stopped = check()
+    assert stopped.returncode == 1
+    assert "service shop runs in Subnet blue, but no ServicePackage declares it" in stopped.stdout
+    assert upgrade_packages.STEPS in stopped.stdout
+
+    apply((DEPLOY / "chart/definitions/servicepackages.yaml").read_text())
+    plane.kubectl("wait", "--for=condition=Established", "crd/servicepackages.juneau.loutres.me")
+    apply(worker_namespace("team"), service_package("shop", {"name": "shop"}))
+    passed = check()
+    assert passed.returncode == 0, passed.stdout + passed.stderr
+
+
 def test_an_old_tag_is_refused_unless_the_image_has_versions_of_its_own():
     assert "juneau:0.9.0: the image is older than this chart" in template("--set=image.tag=0.9.0").stderr
     assert template("--set=image.repository=example/my-juneau,image.tag=0.9.0").returncode == 0
@@ -110,9 +141,9 @@ def test_the_preflight_refuses_an_image_that_is_older_than_the_chart(tmp_path):
     assert "runs wait-for-nodes juneau-preflight --hook=pre-upgrade" in done.stdout
 
 
-def test_this_release_takes_the_arguments_of_the_preflight(tmp_path):
-    container = container_of("DaemonSet", "--set=serviceMemoryMiB.a=2048")
+def test_this_release_runs_the_command_of_the_preflight(tmp_path):
+    container = container_of("DaemonSet")
     container["command"][2] = container["command"][2].partition("touch /tmp/done")[0]
     done = run_container(container, tmp_path, f'echo "$@"; {JUNEAU} "$@"')
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("load-packages --worker-memory=1024 --service-memory=a=2048\n")
+    assert f"juneau {__version__}" in done.stdout

@@ -7,7 +7,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 
+from juneau.control import upgrade_packages
 from juneau.run import profile
 from juneau.testing.fuzz import BugsFound, fuzz
 from tests.docs.doc_blocks import ROOT
@@ -16,15 +18,18 @@ from tests.manifests.helm_template import template
 STORED = Path(__file__).with_name("stored")
 RENDERED = {
     "chart": (
-        *("registry.example.com/juneau", "registry.example.com/shop:1", "10.200.0.0/16", "corp.internal"),
-        *("logs.example.com:514", "interval: 45s", "shop-keys", "north", "768", "15789", "10250"),
+        *("registry.example.com/juneau", "10.200.0.0/16", "corp.internal"),
+        *("logs.example.com:514", "interval: 45s", "15789", "10250"),
     ),
     "tenant": (
         *("ada@example.com", "developers", "restricted", "250", "10.82.0.0/24", "10.82.255.0/28"),
         *("api.example.com", "100.80.2.0/24", "5432", "ntp"),
     ),
 }
-"""The values in the samples that differ from the defaults, and that the manifests must contain."""
+"""The values in the samples that differ from the defaults, and that the manifests must contain.
+tests/cli/test_manifests_command.py has the values of packages.
+"""
+OF_PACKAGES = ("services", "serviceEnv", "serviceMemoryMiB", "serviceSecrets", "serviceState")
 
 
 def each_stored(pattern):
@@ -34,13 +39,25 @@ def each_stored(pattern):
 
 @pytest.mark.api  # needs Helm
 @each_stored("*-values.yaml")
-def test_the_values_of_a_helm_release_reach_the_manifests(path):
+def test_the_values_of_a_helm_release_reach_the_manifests(path, tmp_path):
     name = path.name.removesuffix("-values.yaml")
+    values = {key: each for key, each in yaml.safe_load(path.read_text()).items() if key not in OF_PACKAGES}
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump(values))
 
-    done = template(f"--values={path}", chart=ROOT / "deploy" / name)
+    done = template(f"--values={tmp_path}/values.yaml", chart=ROOT / "deploy" / name)
 
     assert done.returncode == 0, done.stderr
     assert [text for text in RENDERED[name] if text not in done.stdout] == []
+
+
+@pytest.mark.api  # needs Helm
+@pytest.mark.parametrize("release", ["0.12.0", "0.13.0"])
+def test_values_with_a_package_are_refused_with_the_steps(release):
+    refusal = template(f"--values={STORED / release}/chart-values.yaml").stderr
+    assert [
+        name for name in OF_PACKAGES if name not in refusal.partition("the chart no longer runs")[0]
+    ] == []
+    assert upgrade_packages.STEPS in refusal
 
 
 @pytest.mark.api  # needs Helm
