@@ -172,7 +172,7 @@ def test_a_worker_is_restarted_once_a_leak_leaves_no_room_for_a_request(shared):
     # At most 21 MiB are left, and 8 more while the stack of an ending thread still raises the limit.
     request = "try: result = len(bytes(40 << 20)) >> 20\nexcept MemoryError: print('500')"
     wait_until(lambda: run(shared, request) == "40")
-    assert "of 256 MiB of memory (see serviceMemoryMiB): started again" in shared.log()
+    assert "of 256 MiB of memory: started again" in shared.log()
 
 
 @pytest.mark.soak  # up to 40 s, if only the daemon can notice it

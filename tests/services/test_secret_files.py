@@ -18,7 +18,7 @@ def test_only_the_keys_of_the_secret_can_be_read(tmp_path, key):
 
 def test_reading_the_secret_at_import_gets_a_hint(tmp_path):
     (tmp_path / "reads_key.py").write_text("KEY = open('/run/secrets/juneau/missing').read()")
-    with pytest.raises(LoadError, match="only a worker has the Secret"):
+    with pytest.raises(LoadError, match="only a running worker has the Secret"):
         load_service(f"{tmp_path}/reads_key.py:app")
 
 
