@@ -57,7 +57,7 @@ def _lost_services(objects: Objects, installation: Installation) -> Iterator[str
 
 
 def _nodes_without_worker(objects: Objects, package: ServicePackage) -> list[str]:
-    """Return the nodes whose daemon has a worker of the package now, and on which no Pod could provide one."""
+    """Return the nodes that have a worker of the package now, and on which no Pod could provide one."""
     serving, provided = set(), set()
     for pod in objects.all(Pod):
         if pod.is_deleted:

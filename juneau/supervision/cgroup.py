@@ -1,9 +1,8 @@
-"""A cgroup for a worker and its child processes. See decision 0016.
+"""A cgroup for a lab's worker and its child processes. See decision 0016.
 
 On cgroup v2, the launcher and not the kernel kills at a worker's memory limit. The worker's cgroup lies below
-that of the daemon's container. If the kubelet asks for `memory.oom.group`, runc after 1.5.1 gives the
-container's systemd unit `OOMPolicy=kill`. systemd then ends the whole container as soon as the kernel has
-killed any process in it, so one worker would stop the services of all VPCs on the node.
+that of the lab's container, whose systemd unit may have `OOMPolicy=kill`. systemd then ends the whole
+container as soon as the kernel has killed any process in it, so one worker would stop the lab.
 
 So the worker's limit is `memory.high`, at which the kernel reclaims and throttles, but does not kill. Twice a
 second, the launcher checks whether the group is more than 1 MiB above that limit. Page cache and reclaimable
@@ -14,16 +13,8 @@ the limit, the launcher kills the process with the most resident memory, as the 
 the kernel makes a thread sleep for 2 s after each 256 KiB. On cgroup v1, which has no `memory.high` and where
 systemd does not watch for such kills, the kernel kills at the limit.
 
-We rejected these alternatives:
-
-- Changing the unit's `OOMPolicy`. The daemon would need the node's D-Bus, and with it all of systemd.
-- Requiring the kubelet's `singleProcessOOMKill`. It changes every Pod of the node, and not every provider
-  lets you set it.
-- `cgroup.kill`. A child process that takes too much would end its worker, and the connections of all VPCs in
-  it.
-- Putting workers' cgroups beside the container's. The container's limits would not cover workers, and the
-  runtime would not remove their groups. That would also avoid systemd's line in the journal for each exec
-  probe, but the line is harmless.
+`cgroup.kill` is not used, because a child process that takes too much would end its worker, and the
+connections of all VPCs in it.
 """
 
 from __future__ import annotations

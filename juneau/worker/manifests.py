@@ -77,7 +77,7 @@ def _volume_name(package: DeclaredPackage, purpose: str) -> str:
 
 
 def _node_directory(package: DeclaredPackage, purpose: str, parent: Path, mode: str) -> list[Json]:
-    """Return a volume for the package's subdirectory of `parent` on each node, and its only possible claim."""
+    """Return a volume for the package's subdirectory of `parent` on each node, and its only claim."""
     name = _volume_name(package, purpose)
     claim = {"namespace": package.worker_namespace, "name": name}
     both = {"storageClassName": "", "accessModes": [mode]}
@@ -105,7 +105,6 @@ def for_team(package: DeclaredPackage, options: PodOptions) -> list[Json]:
     spec = {
         "selector": {"matchLabels": labels},
         "updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
-        "minReadySeconds": 3,  # the old version stands by for so long, in case the new one crashes
         "template": {"metadata": {"labels": labels}, "spec": _pod(package, options)},
     }
     metadata = {"name": package.name, "namespace": package.worker_namespace}

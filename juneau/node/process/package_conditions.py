@@ -126,7 +126,7 @@ class PackageConditions:
         return dict(zip(("status", "reason", "message"), state, strict=True))
 
     async def _patch(self, package: str, fields: dict[str, str]) -> None:
-        """Patch the package's condition in the Pod's status. A failure is logged, and the next poll retries."""
+        """Patch the package's condition in the Pod's status. The next poll repeats a patch that fails."""
         condition = {"type": PACKAGE_CONDITION + package, **fields}
         try:
             patch = {"status": {"conditions": [condition]}}

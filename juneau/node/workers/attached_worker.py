@@ -364,7 +364,7 @@ class AttachedWorker(Worker):
         self._tasks.start(self._run_trials())
 
     def begin_alone(self) -> None:
-        """Begin to serve a package that has had no worker before, and so refuse its clients until one comes."""
+        """Begin to serve a package that has had no worker before, and refuse its clients until one comes."""
         self.waits_for_earlier = False
         self.begin_serving()
         self._refuse()

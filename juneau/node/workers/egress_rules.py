@@ -23,6 +23,8 @@ _DNS_SET: Final = "cluster_dns"
 _INTERFACES: Final = ("lo", host_link.IFNAME, '"jv*"', '"jc*"')
 """The interfaces that lead to the node itself and to the Pods of VPCs."""
 _DNS: Final = "meta l4proto { tcp, udp } th dport 53"
+_ICMPV6: Final = "meta l4proto 58"
+"""The image has no /etc/protocols, which nft would need for the name."""
 _IPV4_METADATA: Final = f"ip daddr {{ {', '.join(map(str, addressing.METADATA))} }}"
 _METADATA: Final = (_IPV4_METADATA, "ip6 daddr { fd00:ec2::/32, fd20:ce::254 }")
 """The nftables matches for the clouds' metadata services, which serve the node's credentials. Workers may
@@ -87,7 +89,7 @@ def inside_pod(
 ) -> nftables.Rules:
     """Return the rules for the network namespace of a package's Pod. They apply to all of its containers."""
     allowed = [
-        "meta l4proto ipv6-icmp accept",  # neighbour discovery uses multicast
+        f"{_ICMPV6} accept",  # neighbour discovery uses multicast
         "tcp flags & (syn | ack) != syn accept",  # the kubelet may probe from a link-local address
         *(f"ip daddr {address} tcp dport {port} accept" for address, port in identity_services),
     ]
@@ -108,7 +110,7 @@ def for_pods(
     """
     others = ["ip saddr != @pods accept", "ip6 saddr != @pods6 accept", "ct state established,related accept"]
     to_node = [
-        "meta l4proto ipv6-icmp accept",
+        f"{_ICMPV6} accept",
         *_TO_CLUSTER_DNS,
         "ct original ip daddr @api_server accept",
         f"{_DNS} reject",

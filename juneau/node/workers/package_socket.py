@@ -60,6 +60,7 @@ async def accept_launchers(listener: socket.socket, workers: Sequence[AttachedWo
     flood of connections stays in the kernel's queue.
     """
     first = workers[0]
+    logged = ""
     while True:
         await unix_sockets.readable(listener.fileno())
         await first.wait_for_turn()
@@ -74,10 +75,13 @@ async def accept_launchers(listener: socket.socket, workers: Sequence[AttachedWo
             link.setblocking(False)
             try:
                 await _greet(link, workers)
+                logged = ""
             except (EOFError, TimeoutError):
                 pass
             except Exception as error:  # noqa: BLE001 - third-party code can send anything
-                log.warning("worker %s: an attachment is refused: %.200r", first.name, str(error))
+                if str(error) != logged:  # a launcher tries again each second
+                    logged = str(error)
+                    log.warning("worker %s: an attachment is refused: %.200r", first.name, logged)
                 with suppress(OSError):
                     attachment.send(link, TO_LAUNCHER.to_json(("refused", None, f"{error!s:.200}")))
 

@@ -53,7 +53,7 @@ class PodConfinement:
         self._writing = asyncio.Lock()
 
     async def add(self, link: socket.socket, package: DeclaredPackage) -> None:
-        """Confine the Pod at the other end of `link`, or apply its package's new grants. Raises PlaneError."""
+        """Confine the Pod at the other end of `link`, or apply its new grants. Raises PlaneError."""
         with failing("write the egress rules of its Pod"):
             netns = fcntl.ioctl(link, _SIOCGSKNS)
             try:

@@ -342,7 +342,7 @@ class Workers:
         return "; ".join(filter(None, of_workers))
 
     async def _log_not_serving_forever(self) -> None:
-        """Log why each worker that is waited for does not serve yet, at growing intervals, until cancelled."""
+        """Log why each expected worker does not serve yet, at growing intervals, until cancelled."""
         delay = _LOG_AFTER_S
         while True:
             await asyncio.sleep(delay)

@@ -59,7 +59,7 @@ class DesiredBindings(NamedTuple):
     vpcs: Mapping[str, str]
     """The VPC name of each Subnet where the service has an address, by Subnet name."""
     addresses: Mapping[str, tuple[Vip, ...]] = MappingProxyType({})
-    """The service's addresses in each of these Subnets."""
+    """The service's addresses in each of these Subnets, and in those whose settings are invalid."""
 
 
 def desired_bindings(
@@ -105,15 +105,15 @@ def desired_bindings(
             # A service that has opened no port yet must show the error too.
             for name in listener_ids or [without_port(service.name, subnet.name)]:
                 refused[name] = str(error)
+            reserved = subnet.address_of(service.name)
+            if reserved and (subnet.vpc, reserved) not in view.pods_by_vpc_ip:
+                addresses[subnet.name] = _vips(view, subnet, reserved, link_local)  # to refuse its clients
             continue
 
         # Record the service's addresses in this Subnet, even if it has no listener yet.
         vpcs[subnet.name] = vpc.name
-        tenant = view.tenant(subnet)
-        mac = service_mac_at(subnet, ip)
-        addresses[subnet.name] = (Vip(tenant, ip, mac),)
-        if link_local is not None and link_local not in subnet.cidr:
-            addresses[subnet.name] += (Vip(tenant, link_local, mac),)
+        addresses[subnet.name] = _vips(view, subnet, ip, link_local)
+        tenant, mac = view.tenant(subnet), service_mac_at(subnet, ip)
 
         # Bind each listener at the address in the Subnet, and again at the link-local one.
         for name in listener_ids:
@@ -135,6 +135,13 @@ def desired_bindings(
 def without_port(service: str, subnet: str) -> ListenerId:
     """Return a placeholder id, with TCP port 0, for a service's error that concerns no particular port."""
     return ListenerId(service, subnet, Protocol.TCP, 0)
+
+
+def _vips(
+    view: ClusterView, subnet: Subnet, ip: IPv4Address, link_local: IPv4Address | None
+) -> tuple[Vip, ...]:
+    further = () if link_local is None or link_local in subnet.cidr else (link_local,)
+    return tuple(Vip(view.tenant(subnet), each, service_mac_at(subnet, ip)) for each in (ip, *further))
 
 
 def _address(service: VirtualService, subnet: Subnet, view: ClusterView) -> IPv4Address:

@@ -425,8 +425,10 @@ class HostedService:
             del self._held[subnet]
             held.undo.close()
 
-        # This is done only for a third-party service that starts separately in each VPC, or has yet to start.
-        may_lack_ports = self._has_vpc_cycles or not self.is_running
+        # This is done only for a third-party service that starts separately in each VPC, has yet to start,
+        # or has invalid settings there.
+        is_placed = subnet in self.vpcs
+        may_lack_ports = self._has_vpc_cycles or not self.is_running or not is_placed
         if not (vips and self.is_foreign and may_lack_ports):
             return
 
@@ -437,5 +439,5 @@ class HostedService:
 
         # During the start, clients wait for their port instead of being refused.
         stack = ports.vips.stack_of(vips[0].tenant.vpc_id)
-        if isinstance(stack, AsyncStack):
+        if is_placed and isinstance(stack, AsyncStack):
             defer_clients(stack, partial(self._host.is_starting_at, self.vpcs[subnet]))

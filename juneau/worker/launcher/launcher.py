@@ -63,7 +63,6 @@ class Launcher:
 
     def __init__(self, plan: WorkerPlan, hello: Hello, drain_s: float) -> None:
         self._plan = plan
-        self.has_served = False
         self.wanted_workers = plan.shard.of
         """The number of workers that the daemon expects of the package."""
         self._drain_s = drain_s
@@ -86,6 +85,10 @@ class Launcher:
         """The events that no daemon has been told yet."""
         self._launching = BackgroundTasks(f"launch worker {plan.name}")
         self._tasks = BackgroundTasks(f"worker {plan.name}")
+
+    @property
+    def is_serving(self) -> bool:
+        return any(process.is_serving and not process.has_exited for process in self._processes)
 
     def start(self) -> None:
         self._tasks.start(self._daemon.run())
@@ -133,7 +136,7 @@ class Launcher:
             case "serving", _:
                 if self._plan.sandbox is None and not process.is_serving:  # otherwise its log is the daemon's
                     log.info("worker %s: it has the addresses of its services", self._plan.name)
-                process.is_serving = self.has_served = True
+                process.is_serving = True
                 self._processes[process].replaced_at = None
                 process.update(has_served=True)
                 if process is self._supervisor.latest:

@@ -25,6 +25,11 @@ log = logging.getLogger(__name__)
 _FILES: Final = 2**16
 """Each process has a TAP with 32 queues, which its launcher keeps open."""
 _POLL_S: Final = 0.25
+_PROVEN_S: Final = 3.0
+"""The Pod is ready once it has served for so long. Until then, the old Pod stands by for a crash.
+
+The DaemonSet's `minReadySeconds` would stall a rollout in which two Pods get ready at about the same time.
+"""
 
 
 def run(plan: ProgramPlan, readiness: ReadinessFile) -> None:
@@ -73,11 +78,14 @@ class _Program:
             await asyncio.gather(*(launcher.drain() for launcher in self._launchers.values()))
 
     async def _follow(self) -> None:
-        """Report readiness, and keep as many workers as the daemon expects. Return if none can attach again."""
+        """Report readiness, and keep as many workers as the daemon expects. Return if none can attach."""
+        serves_since = time.monotonic()
         while not any(_is_deleted(worker.socket.parent) for worker in self._launchers):
+            if not all(launcher.is_serving for launcher in self._launchers.values()):
+                serves_since = time.monotonic()
             # Stay ready afterwards, even without a daemon. Kubernetes would delete an old Pod that is not
             # ready, whatever its successor does.
-            if all(launcher.has_served for launcher in self._launchers.values()):
+            if time.monotonic() - serves_since >= _PROVEN_S:
                 self._readiness.set(True)
 
             for worker, launcher in self._launchers.items():

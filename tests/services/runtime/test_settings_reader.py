@@ -113,6 +113,17 @@ async def test_a_service_with_invalid_settings_does_not_run_and_says_why():
     assert errors == {"a1": "", "a2": problem, "b1": ""}
 
 
+async def test_the_clients_of_a_service_with_invalid_settings_are_refused_at_once():
+    valid = replace(subnet("a-net", "a", 100), services=(("greet", IPv4Address("10.80.0.3")),))
+    async with node(Greet()) as n:
+        await n.host.update(view(replace(valid, settings={"greet": {"mostWords": 0}})))
+        with pytest.raises(ConnectionRefusedError):
+            await n.connect(7)
+
+        await n.host.update(view(valid))
+        assert await n.fetch(b"\n", 7) == b"hello\n"
+
+
 @pytest.mark.parametrize(
     ("given", "problem"),
     [
