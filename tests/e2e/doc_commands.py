@@ -19,10 +19,10 @@ from tests.e2e.packages import RUN_IMAGE
 _PAGE: Final = "docs/operate/install.md"
 _DOCKER_RUN: Final = """docker() {{
   while [[ $1 == run || $1 == -* ]]; do shift; done
-  {run} "$1" "run-$RANDOM$RANDOM" "${{@:2}}"
+  {run} "--env=INPUT=$(cat)" "$1" "run-$RANDOM$RANDOM" sh -c 'printf %s "$INPUT" | "$@"' - "${{@:2}}"
 }}
 """
-"""The first node runs an image in the place of Docker."""
+"""The first node runs an image in the place of Docker. ctr may miss the end of its own input."""
 VALUES_OF_PHASE: Final[dict[str, Any]] = {}
 """The chart values that the phase of the running test needs. conftest.py sets them."""
 

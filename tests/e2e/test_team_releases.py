@@ -164,7 +164,7 @@ def unnoticed(cluster, say):
         for client in (first, second):
             outcomes = json.loads(client.communicate("\n", timeout=180)[0])
             say(f"answers: {outcomes}")
-            answers |= outcomes.keys()
+            answers.update(outcomes)
         report = pgbench.communicate("\n", timeout=180)[0]
     assert report.endswith("status 0\n"), report
     assert "number of failed transactions: 0 " in report
