@@ -62,6 +62,7 @@ def earlier(
     images.tag_tools(cluster, f"docker.io/library/{INIT_IMAGE}")
     _install(cluster, source, "resized")
     cluster.kubectl("wait", "--for=create", "subnet/default")
+    cluster.kubectl("api-resources")  # kubectl may have cached the kinds of a later release
     yield cluster
     cluster.kubectl("delete", "namespace", traffic.NAMESPACE, "--wait=false", "--ignore-not-found")
     follow(cluster, "kustomize remove")

@@ -25,6 +25,10 @@ log = logging.getLogger(__name__)
 _FILES: Final = 2**16
 """Each process has a TAP with 32 queues, which its launcher keeps open."""
 _POLL_S: Final = 0.25
+_UNINSTALL_S: Final = 120
+"""An uninstall of juneau deletes this Pod within this time. A restart before that would create the socket's
+directory on the node again.
+"""
 _PROVEN_S: Final = 3.0
 """The Pod is ready once it has served for so long. Until then, the old Pod stands by for a crash.
 
@@ -94,6 +98,7 @@ class _Program:
                     break
             await asyncio.sleep(_POLL_S)
         log.error("the mounted directory of the socket was deleted, so the container must be started again")
+        await asyncio.sleep(_UNINSTALL_S)
 
     async def _spread(self, like: WorkerPlan, count: int) -> None:
         """Replace the workers of a package by `count` workers, which share the same memory."""
