@@ -273,7 +273,7 @@ def test_settings_that_only_the_worker_refuses_stop_the_service_in_their_vpc_alo
         for cause, settings in causes.items():
             shop.apply(open_vpc("green", **settings))
             wait_until(lambda: cause in shop.lab.ok("services"))  # noqa: B023
-            wait_until(lambda: shop.has_no_address("green"))
+            wait_until(lambda: shop.ask("green") == REFUSED)
             assert (shop.ask(), shop.rows()["blue"]["error"]) == ("validating", "")
 
             shop.apply(open_vpc("green", currency="USD"))
