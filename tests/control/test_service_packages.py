@@ -8,6 +8,7 @@ import pytest
 from juneau.control.api import resources as res
 from juneau.control.api.admission import Admission
 from juneau.control.api.cluster_settings import SERVICES_CONFIGURED
+from juneau.control.api.resources.service_package import ServiceDeclaration
 from juneau.model.settings_schema import schema_of
 from juneau.model.tenant_trust import Tenancy
 from juneau.services import ServerAddress, ServiceSettings
@@ -199,3 +200,12 @@ async def test_new_pods_get_a_services_variables_and_file_while_it_is_declared_a
     assert await additions("declared") == ("http://shop.example", True, True)
     await running.apply(with_settings(enabled=False))
     assert await additions("disabled") == (None, False, False)
+
+
+@pytest.mark.parametrize(
+    ("env", "order"),
+    [({"A": "$(B)/$(A)", "B": "$(C):80", "C": "{address}"}, "CBA"), ({"A": "$(B)", "B": "$(A)"}, "AB")],
+)
+def test_a_variable_follows_those_that_it_names(env, order):
+    declaration = ServiceDeclaration.model_validate({"name": "shop", "podEnv": env})
+    assert "".join(declaration.declared().pod_env) == order

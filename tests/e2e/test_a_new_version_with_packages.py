@@ -123,9 +123,8 @@ def start(cluster, name):
 
 
 def variables(cluster, name):
-    return json.loads(
-        cluster.kubectl("get", f"pod/{name}", "-n=ada", "-o=jsonpath={.spec.containers[0].env}")
-    )
+    env = cluster.kubectl("get", f"pod/{name}", "-n=ada", "-o=jsonpath={.spec.containers[0].env}")
+    return {each["name"]: each for each in json.loads(env)}
 
 
 def addresses(cluster):

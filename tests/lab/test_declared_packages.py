@@ -239,7 +239,7 @@ def test_a_version_that_differs_says_so_and_waits_only_if_it_needs_another_addre
         command = (
             "kubectl exec --namespace=team variable -- juneau manifests admin --package=shop --namespace=team"
         )
-        assert f"(run `{command} > admin.yaml`" in old.log()
+        assert f"(run `{command} > new.yaml`" in old.log()
 
         with shop.start("moved", in_pod="second", OFFSET="21") as new:
             wait_until(lambda: "does not take over: its code differs" in new.log())

@@ -145,7 +145,7 @@ class DeclaredWorker(AttachedWorker):
         command = shlex.join((*in_pod, "juneau", "manifests", "admin", *declared.arguments()))
         return (
             f"its code differs from ServicePackage {declared.name}: {found:.200}"
-            f" (run `{command} > admin.yaml`, and let a cluster admin read and apply that file)"
+            f" (run `{command} > new.yaml`, and let a cluster admin read and apply that file)"
         )
 
     def _compare(self, process: ProcessHandle) -> Iterator[tuple[str, str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from graphlib import CycleError, TopologicalSorter
 from typing import Annotated, ClassVar, Literal, Self, TypeAlias
 
 from pydantic import Field
@@ -54,9 +55,21 @@ class ServiceDeclaration(StrictModel):
     def declared(self) -> DeclaredService:
         file = addressing.PodFile(self.pod_file.path, self.pod_file.text) if self.pod_file else None
         is_enabled = not self.disabled_by_default
+        env = _in_order(self.pod_env)
         return DeclaredService(
-            self.name, self.offset, file, self.pod_env, is_enabled, self.settings_schema, self.chooses_subnets
+            self.name, self.offset, file, env, is_enabled, self.settings_schema, self.chooses_subnets
         )
+
+
+def _in_order(env: dict[str, str]) -> dict[str, str]:
+    """Put each variable after those that it names as `$(NAME)`, because Kubernetes expands only earlier ones.
+    The API server does not keep the order of a map.
+    """
+    named = {name: [each for each in env if f"$({each})" in env[name] and each != name] for name in env}
+    try:
+        return {name: env[name] for name in TopologicalSorter(named).static_order()}
+    except CycleError:  # no order could expand them
+        return env
 
 
 class ServicePackageSpec(StrictModel):
