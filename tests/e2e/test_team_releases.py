@@ -105,6 +105,8 @@ def tenant(juneau, packages, tmp_path_factory):
     juneau.apply(ours("Vpc", TENANT), ours("Subnet", TENANT, vpc=TENANT, cidr="10.80.0.0/24"))
     juneau.kubectl("wait", "--for=condition=Ready", f"subnet/{TENANT}")
     client = {"name": "main", "image": POSTGRES, "command": ["sleep", "infinity"]}
+    # Without CPU time, a client could pause for longer than a server keeps an idle connection.
+    client["resources"] = {"requests": {"cpu": "50m"}}
     for number, node in enumerate(juneau.nodes):
         juneau.apply(pod(f"client{number}", node.name, TENANT, subnet=TENANT, containers=[client]))
     for namespace in ("data", TENANT):
