@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.docs.doc_blocks import ROOT
-from tests.e2e.packages import distribution
+from tests.stand_ins.installed_package import distribution
 
 PORT: Final = 7000
 SAMPLE_PORT: Final = 7001

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e import traffic
-from tests.e2e.packages import distribution
 from tests.e2e.tenants import BLUE, NAMESPACE, run
 from tests.programs import kept_connections, three_applications
+from tests.stand_ins.installed_package import distribution
 from tests.timing.waiting import wait_until
 
 CLIENT = f"{BLUE}1"

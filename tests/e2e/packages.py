@@ -13,27 +13,12 @@ import yaml
 from e2e.cluster.client import made_by
 from tests.docs.doc_blocks import ROOT
 from tests.e2e import images
+from tests.stand_ins.installed_package import write_files
 from tests.timing.waiting import wait_until_gone
 
 SITE = "usr/local/lib/python{}.{}/dist-packages".format(*sys.version_info)
 RUN_IMAGE = "ctr", "--namespace=k8s.io", "run", "--rm", "--cgroup="
 """On a node, this stands in for `docker run`. The image, a name for the container and the command follow."""
-
-
-def distribution(name, version, **services):
-    """Return the files that pip writes about a package with these entry points."""
-    info = f"{name.replace('-', '_')}-{version}.dist-info"
-    points = "".join(f"{service} = {target}\n" for service, target in services.items())
-    return {
-        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
-        f"{info}/entry_points.txt": f"[juneau.services]\n{points}",
-    }
-
-
-def write_files(folder, files):
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
 
 
 def pip_install(site, *arguments):

@@ -11,9 +11,9 @@ from tests.e2e import earlier_release, faults, images, traffic
 from tests.e2e.doc_commands import follow, helm_command
 from tests.e2e.earlier_release import list_objects, wait_for_new_controllers, wait_for_one_release
 from tests.e2e.objects import ours, pod
-from tests.e2e.packages import distribution, write_files
 from tests.e2e.phases import Phase
 from tests.programs import credential_proxy_package
+from tests.stand_ins.installed_package import distribution, write_files
 from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]

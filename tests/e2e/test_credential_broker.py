@@ -13,7 +13,8 @@ from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
 from tests.e2e import external_server
 from tests.e2e.objects import ours, pod
-from tests.e2e.packages import Packages, distribution
+from tests.e2e.packages import Packages
+from tests.stand_ins.installed_package import distribution
 from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster

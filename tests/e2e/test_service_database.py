@@ -16,9 +16,10 @@ import yaml
 from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
 from tests.e2e import faults, images
-from tests.e2e.packages import Packages, distribution, pods_of
+from tests.e2e.packages import Packages, pods_of
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, run
+from tests.stand_ins.installed_package import distribution
 from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]

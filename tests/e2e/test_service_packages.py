@@ -7,9 +7,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.e2e import faults
 from tests.e2e.objects import pod
-from tests.e2e.packages import distribution, pods_of
+from tests.e2e.packages import pods_of
 from tests.e2e.phases import Phase
 from tests.e2e.tenants import BLUE, GREEN, NAMESPACE, address, run, wait_ready
+from tests.stand_ins.installed_package import distribution
 from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]

@@ -15,7 +15,8 @@ from tests.docs.doc_blocks import ROOT
 from tests.e2e import faults, images, traffic
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod
-from tests.e2e.packages import distribution, pods_of
+from tests.e2e.packages import pods_of
+from tests.stand_ins.installed_package import distribution
 from tests.timing.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]

@@ -5,6 +5,7 @@ import sys
 import tomllib
 
 from tests.docs.doc_blocks import ROOT
+from tests.stand_ins.installed_package import distribution, write_files
 
 SOURCE = ROOT / "packages/credential-proxy"
 GUIDE = "docs/operate/credential-proxy.md"
@@ -16,11 +17,7 @@ def install(site, version=PROJECT["version"], source=SOURCE):
     module = PROJECT["name"].replace("-", "_")
     shutil.copytree(source / module, site / module, ignore=shutil.ignore_patterns("__pycache__"))
 
-    info = site / f"{module}-{version}.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {PROJECT['name']}\nVersion: {version}\n")
-    services = [f"{name} = {target}" for name, target in PROJECT["entry-points"]["juneau.services"].items()]
-    (info / "entry_points.txt").write_text("\n".join(["[juneau.services]", *services, ""]))
+    write_files(site, distribution(PROJECT["name"], version, **PROJECT["entry-points"]["juneau.services"]))
 
     (site / "bin").mkdir()
     for name, target in PROJECT["scripts"].items():

@@ -19,9 +19,10 @@ from juneau.worker_protocol import LAUNCHER_MIB
 from tests.docs.doc_blocks import ROOT
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours, pod, service
-from tests.e2e.packages import Packages, distribution
+from tests.e2e.packages import Packages
 from tests.e2e.tenants import NAMESPACE, call, run
 from tests.e2e.wireguard import SOCKETS_OF_WIREGUARD_GO, with_wireguard
+from tests.stand_ins.installed_package import distribution
 from tests.timing.waiting import wait_until
 from tests.vm import memory_hogs
 
