@@ -40,7 +40,7 @@ spec:
       # The scheduler ignores the ports of an init container, but Prometheus' Pod discovery finds them.
       initContainers:
       - name: metrics-port
-        image: juneau:0.13.0
+        image: juneau:0.14.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         securityContext:
@@ -55,7 +55,7 @@ spec:
         resources: {"requests":{"cpu":"250m","memory":"300Mi"}}
       containers:
       - name: node
-        image: juneau:0.13.0
+        image: juneau:0.14.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         command: [juneau, node]
