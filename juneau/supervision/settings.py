@@ -63,8 +63,7 @@ class ServiceOptions:
     """The packages whose workers are replaced when their Secret changes."""
 
     def shards_of(self, package: ServicePackage) -> list[Shard]:
-        count = self.workers.get(normalized(package.name), 1)
-        return [Shard(number, count) for number in range(count)]
+        return Shard.split(self.workers.get(normalized(package.name), 1))
 
     def secret_of(self, package: ServicePackage, packages: Sequence[ServicePackage]) -> Path | None:
         """Return the directory of the package's Secret, or None if it has none, or several of `packages` have

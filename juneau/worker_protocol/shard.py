@@ -1,6 +1,6 @@
 """How the VPCs of a node are spread over the workers of one package."""
 
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 
 class Shard(NamedTuple):
@@ -10,6 +10,11 @@ class Shard(NamedTuple):
 
     number: int = 0
     of: int = 1
+
+    @classmethod
+    def split(cls, count: int) -> list[Self]:
+        """Return the shards of a package with `count` workers."""
+        return [cls(number, count) for number in range(count)]
 
     def has(self, vpc_id: int) -> bool:
         return vpc_id % self.of == self.number

@@ -221,8 +221,8 @@ class Workers:
     def _add_workers(self, path: Path, package: DeclaredPackage) -> None:
         of_node = self._node_settings(package.link_local)
         workers = [
-            DeclaredWorker(package, Shard(number, package.workers), self._context, of_node, self._pods)
-            for number in range(package.workers)
+            DeclaredWorker(package, shard, self._context, of_node, self._pods)
+            for shard in Shard.split(package.workers)
         ]
         self._listen(path, workers)
         self._declared[package.name] = package

@@ -106,9 +106,9 @@ class _Program:
         await asyncio.gather(*(self._launchers[worker].stop() for worker in old))
         for worker in old:
             del self._launchers[worker]
-        for number in range(count):
+        for shard in Shard.split(count):
             memory_bytes = like.memory_bytes * len(old) // count
-            self._launch(like._replace(shard=Shard(number, count), memory_bytes=memory_bytes))
+            self._launch(like._replace(shard=shard, memory_bytes=memory_bytes))
 
 
 def _is_deleted(directory: Path) -> bool:
