@@ -29,9 +29,9 @@ from tests.e2e import (
     shop_example,
     tenants,
 )
+from tests.e2e.deleted_pods import wait_for_deleted_pods
 from tests.e2e.doc_commands import VALUES_OF_PHASE, follow
 from tests.e2e.packages import Packages
-from tests.timing.waiting import wait_until_gone
 
 _PROJECT: Final = Path(__file__).parents[2]
 _LOGS: Final = LOGS / os.environ.get("PYTEST_XDIST_WORKER", "")
@@ -166,9 +166,7 @@ def strict_tenancy(request: pytest.FixtureRequest) -> None:
     elif phase is not phases.Phase.STRICT_TENANCY:
         return
 
-    # Helm returns while old daemons still drain.
-    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
-    wait_until_gone(lambda: juneau.kubectl("get", "pods", "-n=juneau-system", deleted))
+    wait_for_deleted_pods(juneau, "-n=juneau-system")  # Helm returns while old daemons still drain
 
 
 @pytest.fixture(scope="module")

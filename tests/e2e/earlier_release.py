@@ -18,6 +18,7 @@ import pytest
 from e2e.cluster.client import Client
 from tests.docs.doc_blocks import ROOT
 from tests.e2e import images, node_state
+from tests.e2e.deleted_pods import wait_for_deleted_pods
 from tests.e2e.doc_commands import follow
 from tests.e2e.objects import ours
 from tests.timing.waiting import wait_until_gone
@@ -69,8 +70,7 @@ def install_earlier(cluster, earlier_image, untouched, tmp_path):
 
 def wait_for_one_release(cluster: Client) -> None:
     wait_for_rollouts(cluster)
-    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
-    wait_until_gone(lambda: cluster.kubectl("get", "pods", "-n=juneau-system", deleted))
+    wait_for_deleted_pods(cluster, "-n=juneau-system")
 
 
 def wait_for_new_controllers(cluster: Client) -> None:

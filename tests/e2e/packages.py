@@ -13,8 +13,8 @@ import yaml
 from e2e.cluster.client import made_by
 from tests.docs.doc_blocks import ROOT
 from tests.e2e import images
+from tests.e2e.deleted_pods import wait_for_deleted_pods
 from tests.stand_ins.installed_package import write_files
-from tests.timing.waiting import wait_until_gone
 
 SITE = "usr/local/lib/python{}.{}/dist-packages".format(*sys.version_info)
 RUN_IMAGE = "ctr", "--namespace=k8s.io", "run", "--rm", "--cgroup="
@@ -97,8 +97,7 @@ class Packages:
 
     def wait_for_new_pods(self, name):
         self.wait_for_rollout(name)
-        deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
-        wait_until_gone(lambda: self.cluster.kubectl("get", "pods", *pods_of(name), deleted))
+        wait_for_deleted_pods(self.cluster, *pods_of(name))
 
     def set_secret(self, name, **data):
         metadata = {"name": name, "namespace": name}

@@ -5,11 +5,12 @@ import subprocess
 import pytest
 
 from tests.docs.doc_blocks import ROOT
+from tests.e2e.deleted_pods import wait_for_deleted_pods
 from tests.e2e.doc_commands import helm_command
 from tests.e2e.earlier_release import wait_for_rollouts
 from tests.e2e.objects import pod
 from tests.e2e.phases import Phase
-from tests.timing.waiting import wait_until, wait_until_gone
+from tests.timing.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 PHASE = Phase.OWN_VALUES
@@ -45,5 +46,4 @@ def test_a_wrong_directory_is_reported_and_the_right_one_repairs_the_node(juneau
     juneau.kubectl("wait", f"-n={namespace}", "--for=condition=Ready", "pod/stopped")
 
     juneau.kubectl("delete", *EVENTS)
-    deleted = "-o=jsonpath={.items[*].metadata.deletionTimestamp}"
-    wait_until_gone(lambda: juneau.kubectl("get", "pods", "-n=juneau-system", deleted))
+    wait_for_deleted_pods(juneau, "-n=juneau-system")
