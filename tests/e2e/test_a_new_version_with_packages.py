@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.e2e import earlier_release, faults, images, traffic
+from tests.e2e import earlier_release, faults, images, node_state, traffic
 from tests.e2e.doc_commands import follow, helm_command
 from tests.e2e.earlier_release import list_objects, wait_for_new_controllers, wait_for_one_release
 from tests.e2e.objects import ours, pod
@@ -181,7 +181,8 @@ def test_an_upgrade_stops_until_each_package_has_workers_and_then_loses_nothing(
         rollback = "rollback", "juneau", "1", "-n=juneau-system", "--wait", "--timeout=5m"
         subprocess.run([*helm_command(cluster), *rollback], check=True)
         wait_for_one_release(cluster)
-        for name in built:
-            cluster.kubectl("delete", "-f", f"{tmp_path}/{name}.yaml")
+        manifests = ",".join(f"{name}.yaml" for name in built)
+        follow(cluster, "remove the workers", PAGE, folder=tmp_path, env={"MANIFESTS": manifests})
+    assert [line for line in node_state.read(cluster) if "_pods {" in line] == []
     assert addresses(cluster) == before
     assert start(cluster, "last") == variables(cluster, "client")
