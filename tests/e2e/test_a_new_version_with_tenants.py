@@ -184,7 +184,7 @@ def _losing_no_request(cluster, say, during):
         answered, failures = json.loads(client.communicate("\n", timeout=180)[0])
     say(f"{during}: {answered} requests were answered, and {len(failures)} failed")
     assert answered
-    assert failures == []
+    assert failures == [], cluster.kubectl("events", "-n=ada")
 
 
 def _installation(cluster):
@@ -214,7 +214,10 @@ def test_an_upgrade_stops_for_annotated_pods_and_loses_no_request_after_its_comm
     one, other = (node.name for node in cluster.nodes)
     client = pod("client", one, "ada", subnet="blue")
     client["metadata"]["labels"] = {}
-    cluster.apply(client, pod("server", other, "ada", subnet="blue"), service("web", "ada", vpc="blue"))
+    server = pod("server", other, "ada", subnet="blue")
+    # Otherwise juneau's starting Pods may take all CPU time, and the server would miss its probes.
+    server["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m"}}
+    cluster.apply(client, server, service("web", "ada", vpc="blue"))
     cluster.kubectl("wait", "--for=condition=Ready", "pods", "--all", "-n=ada")
     curl = "curl", "-sS", "--max-time", "3", "http://web.ada.svc.cluster.local/hostname"
     wait_until(
