@@ -94,8 +94,10 @@ def test_known_names_resolve_while_the_daemons_container_is_down(busy: Client) -
 
 def test_an_upgrade_with_a_missing_image_changes_nothing(busy: Client) -> None:
     before = busy.kubectl("get", *_DAEMONS, "-o=name")
+    # Only with strict tenancy does every tenant's Pod need this image.
+    missing = {"initImage": "localhost/missing:1", "tenancy": {"strict": True}}
     with pytest.raises(RuntimeError, match="juneau-preflight: not done after 3 s"):
-        follow(busy, "upgrade", initImage="localhost/missing:1", node={"waitSeconds": 3})
+        follow(busy, "upgrade", node={"waitSeconds": 3}, **missing)
     assert busy.kubectl("get", *_DAEMONS, "-o=name") == before
 
 
