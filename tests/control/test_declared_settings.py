@@ -382,7 +382,7 @@ def test_both_judge_the_written_server_if_a_later_validator_changes_it():
 
 
 def test_only_the_worker_judges_a_server_that_an_earlier_validator_makes():
-    model = with_value(Annotated[ServerAddress, BeforeValidator("https://{}.example".format)])
+    model = with_value(Annotated[ServerAddress, BeforeValidator(lambda name: f"https://{name}.example")])
     assert [verdict(model, {"value": name}) for name in ("web", "other")] == [None, ServerNotAllowed]
     assert [verdict(declared(model), {"value": name}) for name in ("web", "other")] == [None, None]
 
