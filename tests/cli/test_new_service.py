@@ -17,7 +17,14 @@ def test_the_package_passes_its_tests_whatever_the_name(tmp_path: Path, monkeypa
     monkeypatch.chdir(tmp_path)
     assert CliRunner().invoke(app, ["new-service", "counter"]).exit_code == 0
     made = sorted(path.name for path in (tmp_path / "counter").iterdir())
-    assert made == ["counter.py", "lab.yaml", "pyproject.toml", "test_counter.py"]
+    assert made == [
+        ".dockerignore",
+        "Dockerfile",
+        "counter.py",
+        "lab.yaml",
+        "pyproject.toml",
+        "test_counter.py",
+    ]
     assert "tally" not in "".join(path.read_text().lower() for path in (tmp_path / "counter").iterdir())
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
