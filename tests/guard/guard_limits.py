@@ -21,7 +21,7 @@ MEASURED: Final = {name: Counts(*row, kept=KEPT) for name, row in {
     "GSO packet down, streams"       : (     2,     1,     1,   1.6,  0.05, 67.96, 57.44,190.95,     0),
     "GSO packet down, Protocol"      : (     2,     1,     1,     1,  0.05, 66.37, 57.44,183.45,     0),
     "1-byte round trip"              : (     2,     1,     1,  1.05,   0.1, 62.65,  47.7,128.26,     0),
-    "connect-request-close"          : (     9,     4,     3,     5,   0.4, 300.8,   186,573.39,     0),
+    "connect-request-close"          : (     9,     4,     3,     5,   0.4, 300.8,   187,573.39,     0),
     "datagram echo"                  : (     2,     1,     1,     1,     0,    43,    56,  87.4,     0),
     "datagram echo, batch of 16"     : (  1.06,  0.06,  0.06,  0.06,     0,  8.88, 16.25, 21.59,     0),
     "DNS cached answer"              : (     2,     1,     1,     1,     0,    45,    60,  92.4,     0),

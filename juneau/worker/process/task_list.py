@@ -264,11 +264,14 @@ def _labels_of(scope: object, view: ClusterView, client: IPv4Address | None = No
 def age_of(task: Any) -> float:
     """Return the seconds since a task was created.
 
-    A task that bypasses our task factory has no such time. From Python 3.12 on, aiohttp's requests do, but
-    they keep the time in a variable. Any other counts from the first call of this function.
+    A TCP handler's connection has that time. A task that bypasses our task factory has none. From Python 3.12
+    on, aiohttp's requests do, but they keep the time in a variable. Any other counts from the first call of
+    this function.
     """
     now = time.monotonic()
     if not hasattr(task, "juneau_created_at"):
+        if connection := _local(_calls_of(task), SERVE_CODE.co_qualname, "self"):
+            return now - float(connection.started_at)
         task.juneau_created_at = (
             _local(_calls_of(task), "RequestHandler._handle_request", "start_time")
             or _local(_calls_of(task), "AiohttpSite._handle", "began_at")

@@ -67,7 +67,8 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     Otherwise they would stop the loop, and with it the services of all tenants.
     """
     # The tasks of handlers and requests need no wrapper, which would slow down each of them.
-    unwrapped = {SERVE_CODE.co_qualname, REQUEST_COROUTINE}  # these catch both exceptions themselves
+    # Our handlers and uvicorn's requests catch both exceptions themselves.
+    unwrapped = {REQUEST_COROUTINE}
     if isinstance(loop, RestartingLoop):
         loop.restarts = True
         unwrapped |= _AIOHTTP_TASKS
@@ -79,6 +80,8 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
                 task = asyncio.Task(coro, loop=loop, **options)
                 task.juneau_created_at = monotonic()
                 return task  # type: ignore[no-any-return]
+            if coro.cr_code is SERVE_CODE:  # its connection has the time of its creation
+                return asyncio.Task(coro, loop=loop, **options)
         elif not asyncio.iscoroutine(coro):
             return asyncio.Task(coro, loop=loop, **options)  # it raises TypeError
 
