@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.load import program
-from bench.model import COMPILED, JUNEAU, ROOT, UVLOOP, BenchError, Metric, Peer, Sample, Workload
+from bench.model import BEFORE, COMPILED, JUNEAU, ROOT, UVLOOP, BenchError, Metric, Peer, Sample, Workload
 from bench.workloads import http
 
 CONNECTIONS: Final = 10_000
@@ -88,7 +88,7 @@ WORKLOADS: Final = (
         name="idle-memory",
         unit="KiB",
         better="lower",
-        peers=(JUNEAU, COMPILED, UVLOOP),
+        peers=(JUNEAU, COMPILED, BEFORE, UVLOOP),
         measure=_idle,
         once=True,
         also=(

@@ -1,6 +1,9 @@
 """The server of `bench.plain_handlers`: a service, or as a program, the same handlers on kernel sockets.
 
 The first line of a connection to PORT is a command. As a program, it is also the upstream server of a proxy.
+
+An earlier build runs this module too, so it must import only juneau's public names, and nothing of
+`bench.peers`, which imports internal modules.
 """
 
 from __future__ import annotations
@@ -13,8 +16,7 @@ import uvloop
 
 from bench import handler
 from bench.load.plain_clients import MESSAGE_BYTES, PORT
-from juneau.services import VpcService, relay
-from juneau.services.udp_handler_runner import PacketRequest, Responder
+from juneau.services import PacketRequest, Responder, VpcService, relay
 
 _READ_BYTES: Final = 65_536
 
