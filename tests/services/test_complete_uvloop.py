@@ -117,6 +117,23 @@ def test_sendfile_reads_no_faster_than_the_peer_and_fails_when_that_leaves(run):
     run(main())
 
 
+def test_after_a_failed_sendfile_the_position_is_behind_what_the_peer_has_received(run):
+    async def main():
+        ours, theirs = socket.socketpair()
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        theirs.setblocking(False)
+        _, writer = await asyncio.open_connection(sock=ours)
+        loop, file = asyncio.get_running_loop(), io.BytesIO(DATA)
+        sending = loop.create_task(loop.sendfile(writer.transport, file))
+        with theirs:
+            received = await loop.sock_recv(theirs, 1024)
+        with closing(writer), pytest.raises(ConnectionError):
+            await sending
+        assert 0 < len(received) <= file.tell() < len(DATA)
+
+    run(main())
+
+
 def test_sock_sendfile(run):
     async def main():
         ours, theirs = socket.socketpair()

@@ -154,13 +154,19 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
         _check_file(file, offset, count)
         sender = _FileSender(cast(asyncio.Transport, transport))
         try:
-            return await self._copy(file, offset, count, sender.write)
+            return await self._copy(file, offset, count, sender.write, sender.wait_for_room)
         finally:
             sender.restore()
 
     async def _copy(
-        self, file: IO[bytes], offset: int, count: int | None, write: Callable[[bytes], Awaitable[None]]
+        self,
+        file: IO[bytes],
+        offset: int,
+        count: int | None,
+        write: Callable[[bytes], Awaitable[None]],
+        wait_for_room: Callable[[], Awaitable[None]] | None = None,
     ) -> int:
+        """Leave the file's position behind the last block that `write` has taken, also after an error."""
         is_seekable = file.seekable()
         sent = 0
         if offset or is_seekable:
@@ -173,6 +179,8 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
                     break
                 await write(data)
                 sent += len(data)
+                if wait_for_room is not None:
+                    await wait_for_room()
         finally:
             if is_seekable:
                 file.seek(offset + sent)
@@ -259,16 +267,21 @@ class _FileSender(asyncio.Protocol):
         transport.set_protocol(self)
 
     async def write(self, data: bytes) -> None:
-        """Return when there is room again, so that the next block is not read and held for a slow client."""
+        self._require_open()
+        self._transport.write(data)
+
+    async def wait_for_room(self) -> None:
+        """Wait before the next block is read, so that it is not held for a slow client."""
         transport = self._transport
-        if not (self._is_lost or transport.is_closing()):
-            transport.write(data)
-        while not (self._is_lost or transport.is_closing()):
-            if transport.get_write_buffer_size() <= transport.get_write_buffer_limits()[1]:
-                return
+        self._require_open()
+        while transport.get_write_buffer_size() > transport.get_write_buffer_limits()[1]:
             self._changed.clear()
             await self._changed.wait()
-        raise ConnectionError("Connection closed by peer")
+            self._require_open()
+
+    def _require_open(self) -> None:
+        if self._is_lost or self._transport.is_closing():
+            raise ConnectionError("Connection closed by peer")
 
     def restore(self) -> None:
         if not (self._is_lost or self._transport.is_closing()):
