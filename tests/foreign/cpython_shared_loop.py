@@ -58,8 +58,10 @@ class Vpc:
         self.accounts: dict[asyncio.AbstractEventLoop, cpu_account.CpuAccount] = {}
 
     def __getattr__(self, name: str) -> Any:
-        # A test that calls `_run_once` itself has no running loop.
-        loop = asyncio._get_running_loop() or next(reversed(self.accounts))
+        # No loop runs while a test calls `_run_once` itself, or cleans up. It may have closed a second loop.
+        loop = asyncio._get_running_loop() or next(
+            each for each in reversed(self.accounts) if not each.is_closed()
+        )
         return getattr(self.accounts[loop], name)
 
 
