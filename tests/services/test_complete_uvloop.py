@@ -117,7 +117,7 @@ def test_sendfile_reads_no_faster_than_the_peer_and_fails_when_that_leaves(run):
     run(main())
 
 
-def test_after_a_failed_sendfile_the_position_is_behind_what_the_peer_has_received(run):
+def test_after_a_failed_sendfile_the_position_counts_what_the_peer_has_received(run):
     async def main():
         ours, theirs = socket.socketpair()
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)

@@ -264,9 +264,9 @@ def _labels_of(scope: object, view: ClusterView, client: IPv4Address | None = No
 def age_of(task: Any) -> float:
     """Return the seconds since a task was created.
 
-    A TCP handler's connection has that time. A task that bypasses our task factory has none. From Python 3.12
-    on, aiohttp's requests do, but they keep the time in a variable. Any other counts from the first call of
-    this function.
+    Our task factory notes that time, except for a TCP handler, whose connection has it. From Python 3.12 on,
+    aiohttp's requests bypass the factory, but they keep the time in a variable. Any other task that bypasses
+    it counts from the first call of this function.
     """
     now = time.monotonic()
     if not hasattr(task, "juneau_created_at"):

@@ -166,7 +166,7 @@ class CompleteUvloop(asyncio_internals.SubprocessesAndPipes, _Uvloop):
         write: Callable[[bytes], Awaitable[None]],
         wait_for_room: Callable[[], Awaitable[None]] | None = None,
     ) -> int:
-        """Leave the file's position behind the last block that `write` has taken, also after an error."""
+        """Leave the file's position at the end of the last written block, also after an error."""
         is_seekable = file.seekable()
         sent = 0
         if offset or is_seekable:
